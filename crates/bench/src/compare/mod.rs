@@ -51,7 +51,7 @@ impl Comparison {
 
     /// What follows from all rows together.
     fn below(&self, results: &Results, out: &mut impl Write) -> io::Result<()> {
-        write!(out, "{}", targets::table(results))?;
+        write!(out, "{}", targets::table(results, self.measure.place.members))?;
         write!(out, "{}", table::load_shares(&self.load_shares(results)))
     }
 

@@ -65,17 +65,26 @@ const AGAINST_ITSELF: &[Target] = &[
     (&["put-16000", "range-s-16000", "range-l-16000"], RATE_TO_FEW, AtLeast(0.8)),
 ];
 
+/// What is promised of several members, against as many of the second server's.
+const OF_CLUSTERS: &[Target] = &[
+    (&["put-1000"], RATE, AtLeast(2.5)),
+    (&["put-1000"], SERVER_CPU, AtMost(0.4)),
+    (&["put-1000"], RSS_ANON, AtMost(HALF)),
+];
+
 /// The list of targets of the rows that ran, with what was measured; empty where there is none.
-pub fn table(results: &Results) -> String {
+pub fn table(results: &Results, members: usize) -> String {
+    let (against_second, against_itself) =
+        if members > 1 { (OF_CLUSTERS, &[][..]) } else { (AGAINST_SECOND, AGAINST_ITSELF) };
     let mut lines = String::new();
-    for target in AGAINST_SECOND {
+    for target in against_second {
         for (row, pairs) in results.iter().filter(|(row, _)| names(target, &row.name)) {
             let values = pairs.iter().filter_map(|(a, b)| Some((a.get(target.1)?, b.get(target.1)?)));
             let failed = pairs.iter().any(|(a, b)| !a.errors.is_empty() || !b.errors.is_empty());
             line(&mut lines, target, &row.name, "the second server's", median(&ratios(values)), failed);
         }
     }
-    for target in AGAINST_ITSELF {
+    for target in against_itself {
         for (row, pairs) in results.iter().filter(|(row, _)| names(target, &row.name)) {
             let values: Vec<f64> = pairs.iter().filter_map(|(a, _)| a.get(target.1)).collect();
             // What the second server fails at is no fault of the first.
@@ -124,7 +133,7 @@ mod tests {
     }
 
     fn verdicts(results: &Results) -> Vec<String> {
-        table(results).lines().skip(3).map(str::to_owned).collect()
+        table(results, 1).lines().skip(3).map(str::to_owned).collect()
     }
 
     #[test]
@@ -134,6 +143,13 @@ mod tests {
         let missed = vec![result("range-l-64", SERVER_CPU, &[(7.0, 10.0)])];
         let expected = "| range-l-64 | server CPU µs/op | the second server's | ≤ 0.600 | 0.700 | **missed** |";
         assert!(verdicts(&missed).contains(&expected.to_owned()), "{:?}", verdicts(&missed));
+    }
+
+    #[test]
+    fn clusters_have_targets_of_their_own() {
+        let results = vec![result("put-1000", RATE, &[(2.7, 1.0)])];
+        assert!(table(&results, 1).contains("| ≥ 3.00 | 2.70 | **missed** |"));
+        assert!(table(&results, 3).contains("| ≥ 2.50 | 2.70 | met |"));
     }
 
     #[test]
