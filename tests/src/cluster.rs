@@ -377,6 +377,13 @@ impl Seats {
         self.leader_among(&running).await
     }
 
+    /// The term of the leader that all running members follow.
+    pub async fn term(&self) -> u64 {
+        let wire = self.steady(self.leader().await);
+        let status: pb::StatusResponse = wire.unary(ask::STATUS, &pb::StatusRequest {}).await.expect("it runs");
+        status.raft_term
+    }
+
     /// Has a member lead, by a transfer where another one does.
     pub async fn let_lead(&self, n: usize) {
         let (request, end) = (pb::MoveLeaderRequest { target_id: self.id(n).await }, Instant::now() + PATIENCE);

@@ -73,8 +73,7 @@ struct Book {
     operations: Vec<Operation>,
     last_value: u64,
     errors: BTreeMap<String, u64>,
-    lost_reads: Vec<u64>,
-    marks: Vec<u64>,
+    marks: Vec<(u64, u64)>,
 }
 
 /// What the clients wrote down.
@@ -83,22 +82,18 @@ pub struct Record {
     pub operations: Vec<Operation>,
     /// How often each error came.
     pub errors: BTreeMap<String, u64>,
-    /// When reads were sent that a member took and did not answer, each once, however often it was asked again. They say
-    /// nothing of the store, so they are no operations.
-    pub lost_reads: Vec<u64>,
-    marks: Vec<u64>,
+    /// When each [`Recorder::mark`] was made, and the term then.
+    marks: Vec<(u64, u64)>,
 }
 
 impl Record {
-    /// How many calls failed, reads that were lost and writes left open: of those sent before the first
-    /// [`Recorder::mark`], between each two, and after the last.
-    pub fn failed(&self) -> Vec<usize> {
+    /// Between each two marks: how many writes were sent that stayed open, and by how much the term grew.
+    pub fn parts(&self) -> Vec<(u64, u64)> {
         let open = self.operations.iter().filter(|operation| operation.outcome == Outcome::Unknown);
-        let mut parts = vec![0; self.marks.len() + 1];
-        for sent in open.map(|operation| operation.from).chain(self.lost_reads.iter().copied()) {
-            parts[self.marks.partition_point(|mark| *mark <= sent)] += 1;
-        }
-        parts
+        let part = |(&(from, before), &(till, after)): (&(u64, u64), &(u64, u64))| {
+            (open.clone().filter(|operation| (from..till).contains(&operation.from)).count() as u64, after - before)
+        };
+        self.marks.iter().zip(self.marks.iter().skip(1)).map(part).collect()
     }
 }
 
@@ -126,10 +121,10 @@ impl Recorder {
         *lock(&self.shared.urls) = urls;
     }
 
-    /// Here begins the next part of the record ([`Record::failed`]).
-    pub fn mark(&self) {
+    /// Here begins the next part of the record ([`Record::parts`]); the cluster is in this term.
+    pub fn mark(&self, term: u64) {
         let mut book = lock(&self.shared.book);
-        book.marks.push(nanos(&self.shared));
+        book.marks.push((nanos(&self.shared), term));
     }
 
     /// Waits until `more` writes that were asked for after now are acknowledged; answers when the first of them was.
@@ -165,7 +160,7 @@ impl Recorder {
             done.unwrap_or_else(|e| panic!("a client: {e}"));
         }
         let book = std::mem::take(&mut *lock(&self.shared.book));
-        Record { operations: book.operations, errors: book.errors, lost_reads: book.lost_reads, marks: book.marks }
+        Record { operations: book.operations, errors: book.errors, marks: book.marks }
     }
 }
 
@@ -280,7 +275,7 @@ impl Client {
 
     /// Asks, maybe several members, until it is answered or open.
     async fn perform(&mut self, key: &str, call: Call, stopped: &watch::Receiver<bool>) {
-        let (began, mut lost) = (Instant::now(), false);
+        let began = Instant::now();
         loop {
             let from = nanos(&self.shared);
             let answer = self.send(key, call).await;
@@ -289,10 +284,6 @@ impl Client {
                 Ok(outcome) => return self.remember(key, call, outcome),
                 Err(error) => error,
             };
-            if call == Call::Get && !was_not_proposed(&error) && !lost {
-                lock(&self.shared.book).lost_reads.push(from);
-                lost = true;
-            }
             self.go_elsewhere();
             tokio::time::sleep(BACK_OFF).await;
             let again = call == Call::Get || was_not_proposed(&error);
@@ -313,7 +304,10 @@ impl Client {
     }
 
     fn go_elsewhere(&mut self) {
-        self.url = self.rng.pick(&lock(&self.shared.urls)).clone();
+        let others: Vec<String> = lock(&self.shared.urls).iter().filter(|url| **url != self.url).cloned().collect();
+        if !others.is_empty() {
+            self.url = self.rng.pick(&others).clone();
+        }
     }
 
     async fn send(&mut self, key: &str, call: Call) -> Result<Outcome, Status> {

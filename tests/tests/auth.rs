@@ -158,8 +158,12 @@ fn records(reference: &Reference, data: &Path) -> String {
 /// equal to the byte.
 async fn agree_on_users_roles_and_tokens(version: &str) {
     let (Some(reference), Some(go)) = (Reference::find(), go_etcd(version)) else { return };
+    these_agree(&reference, [our_etcd(), go.clone(), our_etcd()]).await;
+    these_agree(&reference, [go.clone(), our_etcd(), go]).await;
+}
+
+async fn these_agree(reference: &Reference, binaries: [PathBuf; 3]) {
     let folder = TempDir::for_cluster("auth-mixed");
-    let binaries: Vec<PathBuf> = vec![our_etcd(), go, our_etcd()];
     let mut seats = Seats::found(&binaries, folder.path(), &[QUICK]);
     seats.leader().await;
     let wires = [seats.steady(0), seats.steady(1), seats.steady(2)];
@@ -199,7 +203,7 @@ async fn agree_on_users_roles_and_tokens(version: &str) {
     for n in 0..3 {
         seats.stop(n);
     }
-    let records: Vec<String> = (1..=3).map(|n| records(&reference, &folder.join(&format!("members/m{n}")))).collect();
+    let records: Vec<String> = (1..=3).map(|n| records(reference, &folder.join(&format!("members/m{n}")))).collect();
     assert!(records[0].contains("authUsers/writer") && records[0].contains("authRoles/other"), "{}", records[0]);
     assert_eq!(records[0], records[1], "ours and Go's");
     assert_eq!(records[2], records[1], "ours and Go's");

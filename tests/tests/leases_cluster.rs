@@ -125,6 +125,7 @@ async fn are_kept(binaries: [PathBuf; 3]) {
     let revoke = pb::LeaseRevokeRequest { id: long };
     seats.steady(0).unary::<_, pb::LeaseRevokeResponse>(ask::REVOKE, &revoke).await.expect("revoked");
     wait_until_gone(&seats, "long").await;
+    seats.agree().await;
 }
 
 #[tokio::test]
@@ -132,21 +133,23 @@ async fn leases_outlive_their_leaders() {
     are_kept([our_etcd(), our_etcd(), our_etcd()]).await;
 }
 
-#[tokio::test]
-async fn leases_are_kept_beside_gos_members() {
-    let Some(go) = go_etcd("3.7") else { return };
+async fn are_kept_beside(version: &str) {
+    let Some(go) = go_etcd(version) else { return };
     are_kept([our_etcd(), go.clone(), our_etcd()]).await;
     are_kept([go.clone(), our_etcd(), go]).await;
 }
 
 #[tokio::test]
+async fn leases_are_kept_beside_gos_members() {
+    are_kept_beside("3.7").await;
+}
+
+#[tokio::test]
 async fn leases_are_kept_beside_members_of_go_3_6() {
-    let Some(go) = go_etcd("3.6") else { return };
-    are_kept([go.clone(), our_etcd(), go]).await;
+    are_kept_beside("3.6").await;
 }
 
 #[tokio::test]
 async fn leases_are_kept_beside_members_of_go_3_5() {
-    let Some(go) = go_etcd("3.5") else { return };
-    are_kept([go.clone(), our_etcd(), go]).await;
+    are_kept_beside("3.5").await;
 }

@@ -196,7 +196,7 @@ fn mixed(name: &str, version: &str, ours: usize, rounds: Range<u64>) {
 
 #[test]
 fn three_of_ours_stay_one_store() {
-    trial("three of ours", &[our_etcd(), our_etcd(), our_etcd()], &[], 0..rounds());
+    trial("three of ours", &[our_etcd(), our_etcd(), our_etcd()], &[], 0..rounds().max(WITH_CUTS.len() as u64));
 }
 
 #[test]
@@ -227,6 +227,29 @@ fn one_of_ours_and_two_of_gos_3_5_stay_one_store() {
 #[test]
 fn two_of_ours_and_one_of_gos_3_5_stay_one_store() {
     mixed("two of ours, one of Go's 3.5", "3.5", 2, 10..10 + rounds() / 10);
+}
+
+/// A leader that still has a follower, but no majority: what the two are asked meanwhile must not show.
+#[test]
+fn three_of_five_go_on_without_the_leader_and_its_follower() {
+    let Some(net) = Net::routed(5) else { return };
+    net::run(Some(&net), async {
+        let folder = TempDir::for_cluster("minority");
+        let seats = found(Some(&net), &vec![our_etcd(); 5], &folder);
+        seats.let_lead(0).await;
+        let load = Recorder::start(Habits::default(), seats.urls());
+        for few in 0..2 {
+            (2..5).for_each(|many| net.cut_both(few, many));
+        }
+        seats.leader_among(&[2, 3, 4]).await;
+        load.progress(50, PATIENCE).await.expect("three are a majority");
+        for few in 0..2 {
+            send(&seats.wire(few), "r/0", Call::Get, false).await.expect_err("two are none");
+        }
+        net.heal();
+        seats.agree().await;
+        println!("{:?}", judge(&seats, &load.end().await).await);
+    });
 }
 
 /// The judge's own test: who reads old data from a leader that was cut off is found out.

@@ -24,7 +24,7 @@ const LONG_TTL: i64 = 600;
 /// Ends while members are replaced.
 const SHORT_TTL: i64 = 4;
 
-fn load(seats: &Seats) -> Recorder {
+async fn load(seats: &Seats) -> Recorder {
     let habits = Habits {
         seed: count("OXETCD_SEED", 1),
         clients: CLIENTS,
@@ -33,7 +33,10 @@ fn load(seats: &Seats) -> Recorder {
         insist: Some(Duration::from_secs(10)),
         ..Habits::default()
     };
-    Recorder::start(habits, seats.urls())
+    let term = seats.term().await;
+    let load = Recorder::start(habits, seats.urls());
+    load.mark(term);
+    load
 }
 
 /// Grants a lease and attaches a key to it.
@@ -82,7 +85,7 @@ async fn short_lease_ends(seats: &Seats, key: &str, granted: Instant) {
 /// What a step does to the cluster; the short lease spans it.
 async fn around(seats: &mut Seats, load: &Recorder, step: i64, change: impl AsyncFnOnce(&mut Seats)) {
     let began = Instant::now();
-    load.mark();
+    load.mark(seats.term().await);
     let key = lease(seats, 100 + step, SHORT_TTL).await;
     let granted = Instant::now();
     change(seats).await;
@@ -94,18 +97,19 @@ async fn around(seats: &mut Seats, load: &Recorder, step: i64, change: impl Asyn
     println!("step {step}: {changed:.1?}, lease ended after {:.1?}", granted.elapsed());
 }
 
-/// Each part of the record has one moment at most at which calls can be lost: a leader or a member goes.
+/// Writes that are on their way may stay open: at each change of leader, and where there is none, when a member goes. Reads,
+/// and writes that surely were not proposed, are asked again and must be answered.
 async fn finish(seats: &Seats, load: Recorder, began: Instant) {
+    load.mark(seats.term().await);
     let record = load.end().await;
-    let failed = record.failed();
+    let parts = record.parts();
     println!(
-        "{} operations; calls that failed, by part: {failed:?}; errors: {:?}",
+        "{} operations; (open writes, terms) by part: {parts:?}; errors: {:?}",
         record.operations.len(),
         record.errors
     );
-    // Of each client the call that was on its way, and the next one, if it went to a member that had not noticed yet.
-    let at_most = 2 * CLIENTS as usize;
-    assert!(failed.iter().all(|calls| *calls <= at_most), "more calls failed than were on their way: {failed:?}");
+    let is_fair = |(open, terms): &(u64, u64)| *open <= CLIENTS * terms.max(&1);
+    assert!(parts.iter().all(is_fair), "more writes failed than were on their way: {parts:?}");
     let judged = judge(seats, &record).await;
     println!("{judged:?} in {:.1?}", began.elapsed());
 }
@@ -157,7 +161,7 @@ async fn programs_are_exchanged(version: &str, flags: &[&str], steps: &[Step]) {
     let mut seats = Seats::found(&vec![go.clone(); 3], folder.path(), flags);
     lease(&seats, LONG_LEASE, LONG_TTL).await;
     let granted = Instant::now();
-    let load = load(&seats);
+    let load = load(&seats).await;
     for (number, step) in (1..).zip(steps) {
         let (n, program) = match step {
             Step::Ours(n) => (*n, our_etcd()),
@@ -208,13 +212,13 @@ async fn replace(seats: &mut Seats, load: &Recorder, n: usize, program: &Path, f
     let through = seats.running().into_iter().find(|other| *other != n).expect("a cluster of several");
     if seats.leader().await == n {
         seats.let_lead(through).await;
-        load.mark();
+        load.mark(seats.term().await);
     }
     seats.remove(n, through).await;
     let through = seats.leader().await;
     let data = folder.join(&format!("fresh{}", seats.count()));
     let seat = seats.join(through, Launch::new(program, &data).with_flags(flags)).await;
-    let saved = if program == our_etcd() { "database snapshot" } else { "applied snapshot" };
+    let saved = if program == our_etcd() { "received and saved database snapshot" } else { "applied snapshot" };
     assert!(seats.server(seat).wait_for_log(saved, PATIENCE), "no {saved:?} in {}", seats.server(seat).log());
 }
 
@@ -226,7 +230,7 @@ async fn members_are_removed_and_fresh_ones_get_the_database() {
     let mut seats = Seats::found(&vec![go.clone(); 3], folder.path(), &FLAGS);
     lease(&seats, LONG_LEASE, LONG_TTL).await;
     let granted = Instant::now();
-    let load = load(&seats);
+    let load = load(&seats).await;
     // More entries than a leader keeps.
     load.progress(300, PATIENCE).await.expect("all are there");
     // Seats 0, 1, 2 are Go's, 3, 4, 5 ours, 6 Go's again: its database comes from one of ours.
@@ -246,14 +250,14 @@ async fn databases_go_both_ways(version: &str, flags: &[&str]) {
     let mut seats = Seats::found(&vec![go.clone(); 3], folder.path(), flags);
     lease(&seats, LONG_LEASE, LONG_TTL).await;
     let granted = Instant::now();
-    let load = load(&seats);
+    let load = load(&seats).await;
     // More entries than a leader keeps.
     load.progress(300, PATIENCE).await.expect("all are there");
     // Seat 3 is ours and gets Go's database, seat 4 is Go's and gets that of seat 3.
     let ours = async |seats: &mut Seats| replace(seats, &load, 0, &our_etcd(), &folder, &FLAGS).await;
     around(&mut seats, &load, 1, ours).await;
     long_lease_lives(&seats, granted).await;
-    load.mark();
+    load.mark(seats.term().await);
     seats.let_lead(3).await;
     let gos = async |seats: &mut Seats| replace(seats, &load, 1, &go, &folder, flags).await;
     around(&mut seats, &load, 2, gos).await;

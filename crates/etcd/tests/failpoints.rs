@@ -506,6 +506,7 @@ fn a_follower_whose_disk_is_slow_disturbs_nobody_and_a_leader_hands_over() {
         }
     };
     let handed = stalled.elapsed();
+    members[leader].line_with("has not finished a write for an election timeout: leadership goes to");
     let channel = wait(members[next].channel());
     wait(put(&channel, "after")).expect("the new leader has a healthy majority");
     println!(

@@ -1,0 +1,111 @@
+//! One member's syncs take two seconds while clients put through each of three. strace delays them, so that Go's members, which
+//! are built without failpoints, can stand in the same scene: by hand with `OXETCD_BIN`, and `OXETCD_SLOW_SECONDS=20`. What the
+//! clients waited is printed. The same by a failpoint: crates/etcd/tests/failpoints.rs.
+
+use api::pb::etcdserverpb as pb;
+use oxetcd_tests::cluster::Seats;
+use oxetcd_tests::places::{count, our_etcd};
+use oxetcd_tests::temp::TempDir;
+use oxetcd_tests::wire::Wire;
+use oxetcd_tests::{ask, skipped};
+use std::io::{BufRead as _, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// Between a client's answer and its next put.
+const PAUSE: Duration = Duration::from_millis(2);
+/// More than a member gives a request.
+const ANSWER: Duration = Duration::from_secs(10);
+
+/// A process's syncs are slow until this is dropped.
+struct Delay(Child);
+
+impl Delay {
+    fn of(pid: u32) -> Result<Delay, String> {
+        let mut strace = Command::new("strace");
+        strace.args(["-f", "-o", "/dev/null", "-e", "trace=fdatasync,fsync", "-p", &pid.to_string()]);
+        strace.args(["-e", "inject=fdatasync,fsync:delay_exit=2000000"]);
+        let mut delay = Delay(strace.stderr(Stdio::piped()).spawn().map_err(|e| format!("strace: {e}"))?);
+        let mut said = String::new();
+        BufReader::new(delay.0.stderr.as_mut().expect("it is piped")).read_line(&mut said).expect("it speaks");
+        if said.contains(" attached") { Ok(delay) } else { Err(said) }
+    }
+}
+
+impl Drop for Delay {
+    fn drop(&mut self) {
+        self.0.kill().and_then(|()| self.0.wait()).expect("it is a child of this process");
+    }
+}
+
+/// What one client met.
+#[derive(Debug, Default)]
+struct Served {
+    puts: u64,
+    failed: u64,
+    /// Without a put that was acknowledged.
+    longest: Duration,
+}
+
+async fn puts(wire: Wire, until: Instant) -> Served {
+    let (mut served, mut last) = (Served::default(), Instant::now());
+    while Instant::now() < until {
+        let done = wire.unary::<_, pb::PutResponse>(ask::PUT, &ask::put("k", "v")).await;
+        served.longest = served.longest.max(last.elapsed());
+        match done {
+            Ok(_) => (served.puts, last) = (served.puts + 1, Instant::now()),
+            Err(_) => served.failed += 1,
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    served
+}
+
+/// Whether this machine stood still meanwhile, for half an election timeout: then elections say nothing of disks.
+async fn stands_still(until: Instant) -> bool {
+    while let Some(before) = Some(Instant::now()).filter(|now| *now < until) {
+        tokio::time::sleep(10 * PAUSE).await;
+        if before.elapsed() > Duration::from_millis(500) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Seat 0 leads. Answers who does in the end, and how many terms have passed.
+async fn with_slow_disk(slow: usize) -> Option<(usize, u64)> {
+    let folder = TempDir::for_cluster("slow-disk");
+    let seats = Seats::found(&vec![our_etcd(); 3], folder.path(), &[]);
+    seats.let_lead(0).await;
+    seats.agree().await;
+    let term = seats.term().await;
+    let delay = Delay::of(seats.server(slow).pid()).inspect_err(|why| skipped!("slow disks: {why}")).ok()?;
+    let until = Instant::now() + Duration::from_secs(count("OXETCD_SLOW_SECONDS", 6));
+    let clients = [0, 1, 2].map(|n| tokio::spawn(puts(Wire::lazy(&seats.url(n), ANSWER), until)));
+    if stands_still(until).await {
+        skipped!("slow disks: this machine stood still");
+        return None;
+    }
+    for (n, client) in clients.into_iter().enumerate() {
+        let served = client.await.expect("it ends");
+        println!("disk {slow} is slow, through member {n}: {served:.2?}");
+        assert!(n == slow || served.puts > 10, "a healthy majority waits for the slow disk");
+    }
+    let after = (seats.leader().await, seats.term().await - term);
+    println!("disk {slow} is slow: (leader, terms later) {after:?}");
+    drop(delay);
+    seats.agree().await;
+    Some(after)
+}
+
+#[tokio::test]
+async fn a_followers_slow_disk_leads_to_no_election() {
+    let Some(after) = with_slow_disk(1).await else { return };
+    assert_eq!(after, (0, 0));
+}
+
+#[tokio::test]
+async fn a_leader_with_a_slow_disk_is_replaced() {
+    let Some((leader, _)) = with_slow_disk(0).await else { return };
+    assert_ne!(leader, 0);
+}
