@@ -82,6 +82,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("tls/material.rs::chain", "the operator's own files, read by rustls-pki-types"),
     ("etcd/config/tls.rs::tls_version", "one of two words"),
     ("server/member/verify.rs::parse", "one of three words"),
+    ("server/member/leases.rs::regranted", "reads what store/apply.rs reads, and throws it away"),
     ("server/member/peers.rs::brings_attributes", "reads what store/apply.rs reads, and throws it away"),
     ("server/member/peers.rs::costs_nothing", "reads what store/apply.rs reads, and throws it away"),
     ("tls/live.rs::open", "the text is the program's own; the files are read by tls/x509.rs and rustls-pki-types"),

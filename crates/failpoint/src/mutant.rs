@@ -66,6 +66,10 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("newPagesSyncSkipped", "a new page store's tree is not synced before the meta pages"),
     ("openedPagesSyncSkipped", "what a killed process wrote to the page store is not synced by the next one"),
     ("pagesTakenFromViews", "pages are used again while a view still reads them"),
+    ("fullSegmentSyncSkipped", "a full segment is not synced before the next one begins"),
+    ("outboxUnbounded", "events wait for a slow client without a limit"),
+    ("strayMessageTaken", "a member takes a message that is for another"),
+    ("readAtRestWithPeers", "an idle leader answers reads by itself, as if it were the only member"),
     ("openedPagesNameSyncSkipped", "the name of a page store that a killed process left is not synced"),
 ];
 

@@ -352,6 +352,12 @@ impl RawNode {
         self.raft.log.last_index()
     }
 
+    /// The entries behind an index, durable or not, as far as the log still has them.
+    pub fn entries_after(&self, index: u64) -> Vec<Entry> {
+        let log = &self.raft.log;
+        log.entries(log.first_index().max(index + 1), log.last_index() + 1, u64::MAX).expect("they are not compacted")
+    }
+
     /// The term of an entry, durable or not; `None` outside the log.
     pub fn term(&self, index: u64) -> Option<u64> {
         self.raft.log.term(index)

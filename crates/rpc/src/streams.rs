@@ -7,6 +7,7 @@ use crate::services::status;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::{DecodeError, Message as _};
+use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -63,7 +64,7 @@ pub(crate) struct Watching {
 pub(crate) struct Parts {
     /// The field `header`, encoded.
     header: Bytes,
-    watch_ids: Vec<i64>,
+    watch_ids: VecDeque<i64>,
     events: Arc<Events>,
 }
 
@@ -108,8 +109,10 @@ impl Parts {
     /// The first of them, as many as go out together; the others stay.
     fn split(&mut self, together: usize) -> Parts {
         let count = (together / self.each()).clamp(1, self.watch_ids.len().max(1));
-        let rest = self.watch_ids.split_off(count.min(self.watch_ids.len()));
-        let watch_ids = std::mem::replace(&mut self.watch_ids, rest);
+        let watch_ids = match count < self.watch_ids.len() {
+            true => self.watch_ids.drain(..count).collect(),
+            false => std::mem::take(&mut self.watch_ids),
+        };
         Parts { header: self.header.clone(), watch_ids, events: self.events.clone() }
     }
 }
@@ -128,7 +131,7 @@ fn id_field(watch_id: i64, room: &mut [u8; ID_MAX]) -> &[u8] {
 impl From<Burst> for Parts {
     fn from(burst: Burst) -> Parts {
         let header = pb::WatchResponse { header: Some(burst.header), ..Default::default() };
-        Parts { header: header.encode_to_vec().into(), watch_ids: burst.watch_ids, events: burst.events }
+        Parts { header: header.encode_to_vec().into(), watch_ids: burst.watch_ids.into(), events: burst.events }
     }
 }
 

@@ -301,11 +301,11 @@ impl Model {
     }
 
     /// Whether a compaction may have left nothing of it: at its very revision that keeps what a key came to, not what it was in
-    /// between.
+    /// between. `happening` is one of this model's own: two deletions of a key in one revision differ in nothing but their place.
     pub fn may_be_gone(&self, happening: &Happening) -> bool {
         let Happening { kv, .. } = happening;
         let last = || self.happenings(kv.mod_revision).iter().rfind(|other| other.kv.key == kv.key);
-        self.compactions.contains(&kv.mod_revision) && last() != Some(happening)
+        self.compactions.contains(&kv.mod_revision) && !last().is_some_and(|last| std::ptr::eq(last, happening))
     }
 
     pub fn value(&self, key: &Bytes) -> Option<Bytes> {

@@ -14,7 +14,7 @@ use std::rc::Rc;
 use store::watch::{Config, Effect, HistoryJob, HistoryResult, Hub, Input, OUTBOX_MAX, StreamId};
 use store::{Applied, Change};
 
-/// As the driver: the hub keeps to `OUTBOX_MAX` event responses, answers to requests come on top.
+/// As the driver: the hub keeps to `OUTBOX_MAX` places, answers to requests come on top.
 const CHANNEL: usize = OUTBOX_MAX + 64;
 /// A stream's interval is that much longer at most (`crates/etcd/src/driver` spreads them), ms.
 const JITTER_MS: u64 = 30;
@@ -47,10 +47,10 @@ pub struct Client {
     who: Who,
     /// What the network holds on its way to the hub.
     requests: VecDeque<Input>,
-    /// What the transport holds on its way to the client.
-    responses: VecDeque<pb::WatchResponse>,
-    /// Responses that the hub counts as not taken.
-    outstanding: usize,
+    /// What the transport holds on its way to the client: in each place a response, or those of a burst.
+    responses: VecDeque<Vec<pb::WatchResponse>>,
+    /// Places that the hub counts as taken up, each by so many responses.
+    outstanding: VecDeque<usize>,
     /// Asked, in order, and not answered.
     creating: VecDeque<Spec>,
     /// Of those of them that the hub has seen.
@@ -90,11 +90,14 @@ pub struct Streams {
     next_stream: u64,
     pub want_prev: Option<bool>,
     progress_interval_ms: u64,
-    /// Responses that the hub is never told were taken: its outbox is smaller by them.
+    /// Places that the hub is never told are free: its outbox is smaller by them.
     withheld: usize,
     pub delivered: u64,
     /// Responses that are parts of others.
     pub fragments: u64,
+    /// Responses that told of progress, and bursts that took the last place of an outbox.
+    pub bookmarks: u64,
+    pub full_outboxes: u64,
     /// Watches that began, by [`WISHES`].
     pub wishes: [u64; WISHES.len()],
     pub gaps: u64,
@@ -120,7 +123,7 @@ impl Streams {
         self.clients.iter().map(Client::watchers).sum()
     }
 
-    /// `outbox`: responses that wait for a client before its watchers fall behind, [`OUTBOX_MAX`] at most.
+    /// `outbox`: places that a client may leave filled before its watchers fall behind, [`OUTBOX_MAX`] at most.
     pub fn new(rng: &mut Rng, clients: u64, outbox: usize, applied: &Applied) -> Streams {
         let progress_interval_ms = 300 + rng.below(2000);
         let mut streams = Streams {
@@ -136,6 +139,8 @@ impl Streams {
             withheld: OUTBOX_MAX - outbox,
             delivered: 0,
             fragments: 0,
+            bookmarks: 0,
+            full_outboxes: 0,
             wishes: [0; WISHES.len()],
             gaps: 0,
             compacted: 0,
@@ -148,7 +153,7 @@ impl Streams {
                 who: ops::root(),
                 requests: VecDeque::new(),
                 responses: VecDeque::new(),
-                outstanding: 0,
+                outstanding: VecDeque::new(),
                 creating: VecDeque::new(),
                 permissions: VecDeque::new(),
                 watchers: BTreeMap::new(),
@@ -178,7 +183,7 @@ impl Streams {
         client.stream = stream;
         client.requests.clear();
         client.responses.clear();
-        client.outstanding = 0;
+        client.outstanding.clear();
         client.ended.clear();
         client.canceling.clear();
         client.progress = None;
@@ -270,8 +275,8 @@ impl Streams {
         }
         for at in 0..self.clients.len() {
             let client = &mut self.clients[at];
-            let taken = client.outstanding.saturating_sub(client.responses.len() + self.withheld);
-            client.outstanding -= taken;
+            let free = client.outstanding.len().saturating_sub(client.responses.len() + self.withheld);
+            let taken = client.outstanding.drain(..free).sum();
             if taken > 0 {
                 self.hub.handle(Input::Credit { stream: client.stream, n: taken }, &mut effects);
             }
@@ -293,9 +298,12 @@ impl Streams {
     fn carry_out(&mut self, effects: &mut Vec<Effect>, now_ms: u64) {
         for effect in std::mem::take(effects) {
             match effect {
-                Effect::Send { stream, response } => self.send(stream, response, now_ms),
+                Effect::Send { stream, response } => self.send(stream, vec![response], now_ms),
                 Effect::SendBurst { stream, burst } => {
-                    burst.responses().for_each(|response| self.send(stream, response, now_ms));
+                    let places = self.clients.iter().find(|c| c.stream == stream).map_or(0, |c| c.outstanding.len());
+                    assert!(places < OUTBOX_MAX, "events are put into a full outbox");
+                    self.full_outboxes += u64::from(places + 1 == OUTBOX_MAX);
+                    self.send(stream, burst.responses().collect(), now_ms);
                 }
                 Effect::ReadHistory { job } => {
                     assert!(self.job.is_none(), "the hub asks for one history read at a time");
@@ -306,14 +314,14 @@ impl Streams {
         }
     }
 
-    fn send(&mut self, stream: StreamId, response: pb::WatchResponse, now_ms: u64) {
+    fn send(&mut self, stream: StreamId, responses: Vec<pb::WatchResponse>, now_ms: u64) {
         let Some(at) = self.clients.iter().position(|c| c.stream == stream) else { return };
         let client = &mut self.clients[at];
         if client.responses.len() >= CHANNEL {
             return self.disconnect(at, now_ms);
         }
-        client.outstanding += 1;
-        client.responses.push_back(response);
+        client.outstanding.push_back(responses.len());
+        client.responses.push_back(responses);
     }
 
     /// The stream ends without a word, and the client comes back.
@@ -373,7 +381,7 @@ impl Streams {
     }
 
     fn read_all(&mut self, at: usize, model: &Model) -> Result<(), String> {
-        while let Some(response) = self.clients[at].responses.pop_front() {
+        for response in std::mem::take(&mut self.clients[at].responses).into_iter().flatten() {
             let stream = self.clients[at].stream;
             self.take(at, response, model).map_err(|e| format!("watch stream {}: {e}", stream.0))?;
         }
@@ -394,6 +402,7 @@ impl Streams {
             return self.canceled(at, &response, model);
         }
         self.delivered += response.events.len() as u64;
+        self.bookmarks += u64::from(response.events.is_empty());
         self.fragments += u64::from(response.fragment);
         let revision = response.header.as_ref().map_or(0, |h| h.revision);
         match client.watchers.get_mut(&id) {
@@ -446,7 +455,7 @@ impl Streams {
             for at in 0..self.clients.len() {
                 self.read_all(at, model)?;
             }
-            if self.clients.iter().all(|client| client.outstanding == 0) {
+            if self.clients.iter().all(|client| client.outstanding.is_empty()) {
                 break;
             }
         }

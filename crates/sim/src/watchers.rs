@@ -99,8 +99,9 @@ impl Watcher {
             return Err(format!("events up to {last} under header {header}, expected from {} on", self.cursor));
         }
         let happened = (self.cursor..=last).flat_map(|revision| model.happenings(revision));
-        let mut expected = happened.filter(|h| self.spec.wants(h.delete, &h.kv.key));
-        for event in &events {
+        // From the end: of two that look alike, the later one is never gone.
+        let mut expected = happened.filter(|h| self.spec.wants(h.delete, &h.kv.key)).rev();
+        for event in events.iter().rev() {
             let is_it = |h: &&Happening| event.kv.as_ref() == Some(&h.kv) || !model.may_be_gone(h);
             let Some(h) = expected.find(is_it) else { return Err(format!("{event:?} did not happen, or not then")) };
             permissions::shown_key(&self.rights.1, &self.rights.0, &h.kv.key)?;
@@ -187,5 +188,49 @@ impl Watcher {
                 Err(format!("cancelled by {response:?}; next was {cursor}, the compaction is at {compacted}"))
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ops::Op;
+    use pb::request_op::Request;
+
+    #[test]
+    fn of_two_deletions_in_a_compacted_revision_only_the_last_is_owed() {
+        let put = |key: &'static str| pb::PutRequest { key: key.into(), ..Default::default() };
+        let all = pb::DeleteRangeRequest { key: "a".into(), range_end: "\0".into(), ..Default::default() };
+        let ops =
+            [Request::RequestDeleteRange(all.clone()), Request::RequestPut(put("a")), Request::RequestDeleteRange(all)];
+        let success = ops.map(|request| pb::RequestOp { request: Some(request) }).to_vec();
+        let mut model = Model::default();
+        for op in [
+            Op::Put(put("a")),
+            Op::Put(put("b")),
+            Op::Txn(pb::TxnRequest { success, ..Default::default() }),
+            Op::Compact(pb::CompactionRequest { revision: 4, physical: false }),
+        ] {
+            model.apply(&op).unwrap();
+        }
+        let is_right = |end: &'static str, deleted: &[&'static str]| {
+            let request = pb::WatchCreateRequest {
+                key: "a".into(),
+                range_end: end.into(),
+                start_revision: 4,
+                ..Default::default()
+            };
+            let header = Some(pb::ResponseHeader { revision: 4, ..Default::default() });
+            let mut response = pb::WatchResponse { header, ..Default::default() };
+            let mut watcher = Watcher::created(Spec { request }, &response, &model, Default::default()).unwrap();
+            response.events.extend(deleted.iter().map(|key| mvccpb::Event {
+                r#type: mvccpb::event::EventType::Delete as i32,
+                kv: Some(mvccpb::KeyValue { key: (*key).into(), mod_revision: 4, ..Default::default() }),
+                prev_kv: None,
+            }));
+            watcher.deliver(response, &model).is_ok()
+        };
+        assert!(is_right("z", &["b", "a"]) && is_right("z", &["a", "b", "a"]) && is_right("", &["a"]));
+        assert!(!is_right("z", &["a", "b"]) && !is_right("z", &["a"]) && !is_right("", &["a", "a", "a"]));
     }
 }

@@ -906,12 +906,15 @@ pub fn is_v2(entry: &Entry) -> bool {
 }
 
 /// The oldest version that can apply an entry. By etcd's annotations only one request that a log may hold is younger than
-/// 3.5.
-pub fn oldest_reader(entry: &Entry) -> Version {
+/// 3.5: a mark of 3.6, which may name a younger version still (etcd `wal/version.go`). `None`: what it names is no version.
+pub fn oldest_reader(entry: &Entry) -> Option<Version> {
     let request = match entry.kind {
         EntryKind::Normal => pb::InternalRaftRequest::decode(entry.data.clone()).unwrap_or_default(),
         EntryKind::ConfChange | EntryKind::ConfChangeV2 => pb::InternalRaftRequest::default(),
     };
-    let is_young = request.header.is_some() && request.downgrade_version_test.is_some();
-    Version { major: 3, minor: if is_young { 6 } else { 5 }, patch: 0 }
+    let minor = |minor| Version { major: 3, minor, patch: 0 };
+    match request.downgrade_version_test {
+        None => Some(minor(5)),
+        Some(mark) => Version::parse(&mark.ver).map(|named| named.max(minor(6))),
+    }
 }

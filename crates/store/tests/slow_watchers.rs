@@ -22,6 +22,8 @@ const ONE_READ: usize = (4 << 20) + (512 << 10);
 #[derive(Default)]
 struct Transport {
     waiting: BTreeMap<StreamId, Vec<pb::WatchResponse>>,
+    /// How many it was given so far.
+    bursts: BTreeMap<StreamId, usize>,
 }
 
 impl Transport {
@@ -37,6 +39,7 @@ impl Transport {
                     }
                     Effect::Send { stream, response } => self.waiting.entry(stream).or_default().push(response),
                     Effect::SendBurst { stream, burst } => {
+                        *self.bursts.entry(stream).or_default() += 1;
                         self.waiting.entry(stream).or_default().extend(burst.responses());
                     }
                     Effect::WantPrev(_) => {}
@@ -117,7 +120,7 @@ fn t18_slow_watchers_hold_memory_within_the_limit() {
             most = most.max(transport.held());
             assert!(most <= limit, "{most} bytes wait for {STREAMS} streams after {n} puts, the limit is {limit}");
         }
-        assert!(transport.waiting.values().all(|waiting| waiting.len() <= OUTBOX_MAX));
+        assert!(transport.bursts.values().all(|bursts| *bursts <= OUTBOX_MAX));
     }
     assert!(most > limit / 8, "only {most} bytes were held: nothing was tried");
     assert!(hub.counts().slow > WATCHERS as usize / 2, "{} are slow", hub.counts().slow);

@@ -263,7 +263,10 @@ impl Wal {
         if end + (bytes + RECORD_BYTES) as u64 <= self.options.segment_bytes || end <= self.head {
             return Ok(());
         }
-        self.sync()?;
+        match failpoint::mutant!("fullSegmentSyncSkipped") {
+            true => self.flush()?,
+            false => self.sync()?,
+        }
         if self.offset > self.head {
             let outcome = self.cut();
             self.poison_on_error(outcome)?;
@@ -275,7 +278,9 @@ impl Wal {
     fn cut(&mut self) -> Result<(), WalError> {
         let tail = self.tail();
         tail.file.set_len(self.offset).map_err(io_at(&tail.path, "truncate"))?;
-        tail.file.sync_all().map_err(io_at(&tail.path, "sync"))?;
+        if !failpoint::mutant!("fullSegmentSyncSkipped") {
+            tail.file.sync_all().map_err(io_at(&tail.path, "sync"))?;
+        }
         let name = Name { seq: tail.name.seq + 1, index: self.last_index + 1 };
         self.prepare_next()?;
         let Prepared { path, file } = self.next.take().expect("prepared just above");

@@ -257,7 +257,11 @@ impl Core {
             true => 0,
             false => self.member.next_tick_ms().saturating_sub(self.clock.now_ms()),
         };
-        let first = match self.inbox.recv_timeout(Duration::from_millis(wait)) {
+        // Only while it waits: a core that hangs on its disk must not seem to serve.
+        self.shared.at_rest.store(self.member.is_alone_and_current(), Ordering::SeqCst);
+        let first = self.inbox.recv_timeout(Duration::from_millis(wait));
+        self.shared.at_rest.store(false, Ordering::SeqCst);
+        let first = match first {
             Ok(message) => Some(message),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return Ok(false),

@@ -33,7 +33,7 @@ const IDLE_MS: u64 = 50;
 const ASLEEP: Duration = Duration::from_secs(3600);
 /// Inputs handled before outboxes are looked at again.
 const BATCH_MAX: usize = 1024;
-/// Room in a stream's channel: the hub keeps to [`OUTBOX_MAX`] event responses, answers to requests come on top.
+/// Room in a stream's channel: the hub keeps to [`OUTBOX_MAX`] places for events, answers to requests come on top.
 const STREAM_CHANNEL: usize = OUTBOX_MAX + 64;
 /// Requests of one stream on their way to the hub.
 const REQUESTS_MAX: usize = 16;
@@ -266,8 +266,8 @@ pub struct Runner {
     outlets: BTreeMap<u64, Outlet>,
     /// Those that responses wait in, perhaps.
     waiting: BTreeSet<u64>,
-    /// How soon is looked again whether clients took something: at once while they do. A stream has room for a hundred responses, and
-    /// may have thousands of watchers.
+    /// How soon is looked again whether clients took something: at once while they do. A stream has a hundred places, and
+    /// may have thousands of watchers that see different things.
     pace_ms: u64,
     /// When all streams were looked at, ms.
     looked_ms: u64,

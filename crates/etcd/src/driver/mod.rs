@@ -126,6 +126,9 @@ pub struct Shared {
     pub timeout: Duration,
     /// The cluster has removed this member.
     pub removed: AtomicBool,
+    /// The core waits for work, and would let a linearizable read run on `applied` as it is
+    /// ([`server::Member::is_alone_and_current`]): nobody needs to wake it for one.
+    pub at_rest: AtomicBool,
     /// Checkpoints are slower than writes.
     pub is_behind: AtomicBool,
     /// What long work looks at to learn whether anyone waits.

@@ -108,6 +108,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
         started: Instant::now(),
         timeout,
         removed: AtomicBool::new(false),
+        at_rest: AtomicBool::new(false),
         is_behind: AtomicBool::new(false),
         calls: Calls::default(),
         auth: Auth::new(config, clock, timeout)?,

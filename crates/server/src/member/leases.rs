@@ -4,7 +4,9 @@
 use super::{Internal, Member, Output, Waiter};
 use crate::{Request, Response, Who, access};
 use api::pb::etcdserverpb as pb;
-use std::collections::{BTreeMap, VecDeque};
+use api::raft::EntryKind;
+use prost::Message as _;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::lessor::Renewal;
 
 /// Expired leases are looked for this often (etcd: 500 ms) …
@@ -13,6 +15,8 @@ const EXPIRY_INTERVAL_MS: u64 = 500;
 const EXPIRY_BATCH: usize = 500;
 /// … with this many revocations under way.
 const REVOKES_IN_FLIGHT: usize = 16;
+/// Bytes of an entry that grants or revokes, at most: it has little but a user's name, which is a key of the page store.
+const LEASE_ENTRY_MAX: usize = 64 << 10;
 /// At most this many leases in one checkpoint entry.
 const CHECKPOINT_BATCH: usize = 1000;
 
@@ -173,6 +177,7 @@ impl<T> Member<T> {
     /// Proposes revocations of what expired, some with each turn. Only a leader does, and only into its own log: the
     /// proposal can't outlive the leadership it rests on.
     pub(super) fn propose_revocations(&mut self) {
+        let mut regranted = None;
         while self.leads.is_some()
             && self.leases.is_behind()
             && let Some(id) = self.leases.expired.pop_front()
@@ -181,11 +186,29 @@ impl<T> Member<T> {
             if !self.lessor.is_expired(id, self.now_ms) {
                 continue;
             }
+            // Or both wait in the log: behind them this revocation would end the new lease. Should they be refused, the lessor
+            // names the old one again.
+            if regranted.get_or_insert_with(|| self.regranted()).contains(&id) {
+                continue;
+            }
             self.leases.revoking += 1;
             let request = pb::LeaseRevokeRequest { id };
             let root = self.applied.auth().root_claim();
             self.propose_claiming(root, Waiter::Internal(Internal::Revoke(id)), |q| q.lease_revoke = Some(request));
         }
+    }
+
+    /// Ids that are revoked and then granted by entries which are not applied yet.
+    fn regranted(&self) -> BTreeSet<i64> {
+        let (mut revoked, mut regranted) = (BTreeSet::new(), BTreeSet::new());
+        let entries = self.raft.entries_after(self.applied.index()).into_iter();
+        let requests = entries.filter(|entry| entry.kind == EntryKind::Normal && entry.data.len() <= LEASE_ENTRY_MAX);
+        // What can't be read is for apply to judge.
+        for request in requests.filter_map(|entry| pb::InternalRaftRequest::decode(entry.data).ok()) {
+            revoked.extend(request.lease_revoke.map(|revoke| revoke.id));
+            regranted.extend(request.lease_grant.map(|grant| grant.id).filter(|id| revoked.contains(id)));
+        }
+        regranted
     }
 
     fn propose_checkpoints(&mut self) {

@@ -98,7 +98,8 @@ impl<T> Member<T> {
         // Whom this member took for the leader passes its requests on, to this member if it leads by now.
         let passed_on = matches!(message.kind, MessageType::MsgProp | MessageType::MsgReadIndex);
         let own = message.from == self.member_id && !passed_on;
-        let strange = message.to != self.member_id || own || message.from == 0;
+        let stray = message.to != self.member_id && !failpoint::mutant!("strayMessageTaken");
+        let strange = stray || own || message.from == 0;
         if strange || self.stopping || self.applied.is_removed(message.from) {
             return;
         }
@@ -193,6 +194,13 @@ impl<T> Member<T> {
     /// Whether this member is a learner, as of the newest applied entry.
     pub fn is_learner(&self) -> bool {
         self.applied.conf_state().learners.contains(&self.member_id)
+    }
+
+    /// Whether the published state answers a linearizable read without a read-index round: this member is the whole cluster,
+    /// leads it, and has applied all of its log. That holds until the member is given something.
+    pub fn is_alone_and_current(&self) -> bool {
+        let is_alone = self.is_alone() || failpoint::mutant!("readAtRestWithPeers");
+        is_alone && self.leads.is_some() && !self.stopping && self.applied.index() == self.raft.last_index()
     }
 
     pub(super) fn is_alone(&self) -> bool {

@@ -173,7 +173,7 @@ impl<T> Member<T> {
         }
         let entries = storage.entries(from, storage.last_index() + 1, u64::MAX);
         let oldest = Version { major: 3, minor: 5, patch: 0 };
-        entries.iter().map(store::oldest_reader).fold(oldest, Version::max)
+        entries.iter().map(|entry| store::oldest_reader(entry).unwrap_or_else(own_version)).fold(oldest, Version::max)
     }
 
     pub(super) fn cluster_version_changed(&mut self, from: Option<&str>, to: &str) {

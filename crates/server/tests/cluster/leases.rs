@@ -193,3 +193,24 @@ fn keys_of_a_lease_that_only_the_leader_knows_of_are_not_told_to_who_may_not_rea
     assert!(world.answer(leader, attach("b")).is_ok());
     assert_eq!(told(&mut world), (2, Err(api::Error::PermissionDenied)));
 }
+
+/// A lease runs out while its revocation and the next grant of its id wait for disks. (Seeds 2325, 9831, 19084.)
+#[test]
+fn the_expiry_of_a_lease_does_not_end_the_next_one_of_its_id() {
+    let mut world = World::new(&[1, 2, 3]);
+    let leader = world.leader();
+    let grant = |id, ttl| Request::LeaseGrant(pb::LeaseGrantRequest { ttl, id });
+    for id in [7, 8] {
+        world.answer(leader, grant(id, 2)).unwrap();
+    }
+    world.stuck.extend([1, 2, 3].into_iter().filter(|id| *id != leader));
+    world.ask(leader, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: 7 }));
+    let granted = [7, 8].map(|id| world.ask(leader, grant(id, 60)));
+    world.pass(3000);
+    world.stuck.clear();
+    world.pass(500);
+    assert_eq!(granted.map(|ticket| world.answers[&ticket].is_ok()), [true, false]);
+    let applied = world.node(leader).member.applied();
+    assert!(applied.lease(7).is_some(), "it has a minute");
+    assert!(applied.lease(8).is_none(), "a grant alone puts no expiry off");
+}

@@ -6,8 +6,9 @@ mod leases;
 mod world;
 
 use api::pb::etcdserverpb as pb;
-use api::raft::MessageType;
+use api::raft::{Entry, Message, MessageType};
 use disk::{SimDisk, SimOptions};
+use prost::Message as _;
 use server::member::Choices;
 use server::{Request, Response};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -261,6 +262,39 @@ fn the_end_of_a_downgrade_is_looked_for_as_often_as_the_settings_say() {
     assert_eq!(asked_in_20_seconds(500) - for_the_cluster, 40);
 }
 
+#[test]
+fn files_are_not_downgraded_while_the_log_behind_the_snapshot_needs_a_newer_version() {
+    for (mark, until_the_snapshot) in [("3.6.0", "3.6.0"), ("3.7.0", "3.7.0"), ("soon", "3.7.0")] {
+        let mut world = World::keeping(1000, &[1, 2]);
+        let leader = world.leader();
+        let stored = |world: &mut World| {
+            world.node(leader).member.peer_versions(&BTreeMap::from([(3 - leader, Some("3.7.1".to_owned()))]));
+            world.settle();
+            world.node(leader).member.applied().storage_version().map(str::to_owned)
+        };
+        assert_eq!(stored(&mut world).as_deref(), Some("3.7.0"));
+        let request = pb::InternalRaftRequest {
+            header: Some(pb::RequestHeader { id: 77, ..Default::default() }),
+            downgrade_version_test: Some(pb::DowngradeVersionTestRequest { ver: mark.into() }),
+            ..Default::default()
+        };
+        let entries = vec![Entry { data: request.encode_to_vec().into(), ..Default::default() }];
+        world.carry(Message {
+            kind: MessageType::MsgProp,
+            from: 3 - leader,
+            to: leader,
+            entries,
+            ..Default::default()
+        });
+        let action = pb::downgrade_request::DowngradeAction::Enable as i32;
+        world.answer(leader, Request::Downgrade(pb::DowngradeRequest { action, version: "3.6".into() })).unwrap();
+        assert_eq!(stored(&mut world).as_deref(), Some(until_the_snapshot), "{mark}");
+        world.run_jobs();
+        world.pass(5000);
+        assert_eq!(stored(&mut world).as_deref(), Some("3.6.0"), "{mark}");
+    }
+}
+
 /// Whether a downgrade could begin is asked of the leader, as in Go: who is behind does not know of one that has begun.
 /// (Seed 7 of clusters with downgrades.)
 #[test]
@@ -368,4 +402,23 @@ fn who_finds_no_space_is_told_so_while_leadership_is_handed_over() {
     world.pass(2 * TICK_MS * ELECTION_TICKS);
     assert_eq!(world.answers.remove(&ticket), Some(Err(api::Error::NoSpace)));
     assert!(!world.node(leader).member.applied().alarms().is_empty());
+}
+
+#[test]
+fn only_a_sole_member_that_has_applied_its_log_needs_no_read_index() {
+    let mut three = World::new(&[1, 2, 3]);
+    let leader = three.leader();
+    three.put(leader, "a");
+    assert!(!three.node(leader).member.is_alone_and_current());
+
+    let mut one = World::new(&[1]);
+    one.leader();
+    one.put(1, "a");
+    assert!(one.node(1).member.is_alone_and_current());
+    let now_ms = one.now_ms;
+    one.node(1).member.call(now_ms, 0, put("b"));
+    one.node(1).member.turn().unwrap();
+    assert!(!one.node(1).member.is_alone_and_current(), "an entry waits for the disk");
+    one.settle();
+    assert!(one.node(1).member.is_alone_and_current());
 }

@@ -1,5 +1,6 @@
 //! Runs seeds, or sweeps one of them; see [`USAGE`].
 
+use sim::cluster::Story;
 use sim::lanes;
 use std::ops::ControlFlow;
 use std::process::ExitCode;
@@ -63,7 +64,7 @@ struct Args {
     keep_going: bool,
     users: bool,
     shorten: Option<Duration>,
-    story: Option<sim::cluster::Story>,
+    story: Option<Story>,
 }
 
 impl Args {
@@ -151,7 +152,7 @@ fn notice(args: &Args, name: &'static str) -> Option<(String, String)> {
     });
     if let Some((seed, why)) = by_seed {
         on();
-        let short = shorten(seed, args.shorten.unwrap_or_default());
+        let short = shorten(Story::of(seed), args.shorten.unwrap_or_default());
         failpoint::mutant::switch_to(None).expect("none is always there");
         let lines = short.map(|s| format!(", {} events, {} in the shortest story", s.lines.0, s.lines.1));
         return Some((format!("seed {seed}{}", lines.unwrap_or_default()), why));
@@ -200,6 +201,7 @@ fn scenarios(args: &Args) -> u64 {
                         failed += 1;
                         let again = format!("--scenarios --only {} --seeds {seed}", scenario.name);
                         tell_failure(&format!("{}, seed {seed}", scenario.name), &why, &again);
+                        shorten(Story::of_scenario(scenario, seed), args.shorten.unwrap_or(SHORTEN));
                     }
                 }
                 ControlFlow::Continue(())
@@ -229,7 +231,7 @@ fn clusters(args: &Args) -> u64 {
             Ok(report) => totals.add(report),
             Err(why) => {
                 tell_failure(&format!("seed {seed}"), why, &format!("--cluster --seeds {seed}..{}", seed + 1));
-                shorten(seed, args.shorten.unwrap_or(SHORTEN));
+                shorten(Story::of(seed), args.shorten.unwrap_or(SHORTEN));
             }
         }
         result.is_ok()
@@ -258,7 +260,7 @@ fn commit() -> String {
 }
 
 /// Looks for the shortest story and prints it.
-fn shorten(seed: u64, patience: Duration) -> Option<sim::cluster::Shortened> {
+fn shorten(story: Story, patience: Duration) -> Option<sim::cluster::Shortened> {
     if patience.is_zero() {
         return None;
     }
@@ -266,7 +268,7 @@ fn shorten(seed: u64, patience: Duration) -> Option<sim::cluster::Shortened> {
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| ()));
     let started = Instant::now();
-    let short = sim::cluster::shorten(seed, LAST, || started.elapsed() >= patience);
+    let short = sim::cluster::shorten(story, LAST, || started.elapsed() >= patience);
     std::panic::set_hook(hook);
     let short = short?;
     eprintln!("the end of the shortest story that fails like this:");
@@ -285,7 +287,7 @@ fn shorten(seed: u64, patience: Duration) -> Option<sim::cluster::Shortened> {
     Some(short)
 }
 
-fn tell(story: &sim::cluster::Story, verbose: bool) -> u64 {
+fn tell(story: &Story, verbose: bool) -> u64 {
     match story.run(verbose) {
         Ok(report) => {
             println!("passed: {report:?}");

@@ -232,6 +232,15 @@ impl World {
         };
         self.calls.insert(id, asked);
         self.report.asked += 1;
+        // As the driver's door.
+        let rests = self.nodes[&node].process.as_ref().is_some_and(|p| !p.busy && p.member.is_alone_and_current());
+        if let Request::Range(range) = &request
+            && rests
+            && store::validate::check_range(range).is_ok()
+        {
+            self.report.reads_at_rest += u64::from(!range.serializable);
+            return self.read(node, id, &who, &request);
+        }
         self.hear(node, super::node::Input::Call(Ticket::Client(id), who, request));
         Ok(())
     }
@@ -250,6 +259,11 @@ impl World {
             (Ok(false), what) => self.check_other(node, &asked, what, &result),
             (Err(e), _) => Err(e),
         };
+        if let What::Write(Op::Revoke { id }) = asked.what
+            && !result.as_ref().is_err_and(is_ambiguous)
+        {
+            self.clocks.revocation_answered(id);
+        }
         outcome.map_err(|e| format!("{id} {asked:?} answered {result:?}: {e}"))
     }
 

@@ -12,6 +12,8 @@ use std::path::Path;
 
 /// A machine that crashes while it comes up does so at most this often in a row.
 const BOOT_CRASHES_MAX: u64 = 3;
+/// Disk operations that a checkpointer has done at most when its process ends: most jobs have fewer.
+const JOB_OPERATIONS: u64 = 20;
 /// A member's page store.
 pub const DATABASE: &str = "/data/member/snap/db";
 /// What a member says that ends for a disk that fails, or for what came of that before.
@@ -245,9 +247,16 @@ impl World {
     /// The process ends; the machine comes back later.
     pub(super) fn crash(&mut self, id: u64, crash: Crash) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_some()) else { return };
-        let process = node.process.take().expect("it runs");
-        let writes = process.job_kind == Some(JobKind::Defragment) && process.job.is_none();
-        self.report.cut_defragmenting += u64::from(writes);
+        let mut process = node.process.take().expect("it runs");
+        // A job runs within one event: what it had done by now, it does now.
+        if let Some(job) = process.job.take().filter(|_| !node.disk.crashed()) {
+            node.disk.crash_after(self.rng.below(JOB_OPERATIONS));
+            let failure = job.run(&|_| ()).err();
+            let is_cut = failure.is_some() && node.disk.crashed();
+            assert!(failure.is_none() || is_cut || node.armed || node.rotten, "{id:x}, without a fault: {failure:?}");
+            self.report.cut_jobs += u64::from(is_cut);
+            self.report.cut_defragmenting += u64::from(is_cut && process.job_kind == Some(JobKind::Defragment));
+        }
         self.report.cut_applying += u64::from(process.has_to_apply());
         self.report.cut_compacting += u64::from(process.member.is_compacting());
         let newest = self.history.model(process.visible.index()).map(|model| model.happenings(model.revision));

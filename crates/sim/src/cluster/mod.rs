@@ -81,6 +81,19 @@ pub struct Report {
     pub leases_judged: u64,
     pub states: u64,
     pub returned: u64,
+    /// Of raft: votes, acknowledgements, leaders that followed others, and reads that a majority had to confirm.
+    pub votes: u64,
+    pub acknowledgements: u64,
+    pub successions: u64,
+    pub confirmed_reads: u64,
+    /// Reads that had to see all that was told before them, and those of them that did not go through the core.
+    pub linearizable_reads: u64,
+    pub reads_at_rest: u64,
+    /// Responses that told watchers of progress, and events that took the last place of an outbox.
+    pub bookmarks: u64,
+    pub full_outboxes: u64,
+    /// Messages that came to a member they were not for.
+    pub astray: u64,
     pub entries: u64,
     pub crashes: u64,
     /// Of a disk that failed.
@@ -92,6 +105,7 @@ pub struct Report {
     /// Jobs that were done, and those that a crash cut short.
     pub defragmented: u64,
     pub installed: u64,
+    pub cut_jobs: u64,
     pub cut_defragmenting: u64,
     pub cut_installing: u64,
     /// Crashes before all that was committed was applied, before the log was synced, and while revisions were compacted.
@@ -251,6 +265,16 @@ impl Report {
             ("checked: leases that had to end in peace", self.leases_judged),
             ("checked: states, members and ConfState", self.states),
             ("checked: consistent index after a crash", self.returned),
+            ("checked: one vote a term", self.votes),
+            ("checked: acknowledged entries are durable", self.acknowledgements),
+            ("checked: a new leader has what is committed", self.successions),
+            ("checked: a majority confirmed the read", self.confirmed_reads),
+            ("checked: a linearizable read is not stale", self.linearizable_reads),
+            ("checked: progress follows its events", self.bookmarks),
+            ("reads that a sole member answers at its door", self.reads_at_rest),
+            ("watch outboxes filled", self.full_outboxes),
+            ("messages to the wrong member", self.astray),
+            ("checkpoints and the like, cut between two disk operations", self.cut_jobs),
             ("entries", self.entries),
             ("crashes", self.crashes),
             ("crashes, before all was applied", self.cut_applying),

@@ -6,7 +6,8 @@
 //!            │      └── Logged ◄── log writer ◄┘   (takes at once, has synced when its time is over)
 //!            └── Checkpointed ◄── checkpointer
 //! ```
-//! A crash discards what is not visible yet: turns, syncs and checkpoints that are under way.
+//! A crash discards what is not visible yet: turns and syncs that are under way. A checkpointer's job it finds not begun, cut
+//! at any of its disk operations, or durable without the member knowing.
 
 use super::images::Sending;
 use super::plan::Plan;
@@ -229,7 +230,7 @@ impl Node {
             disk: self.disk.shared(),
             data_dir: "/data".into(),
             wal_dir: None,
-            wal: wal::WalOptions { segment_bytes: 16 << 10, ..wal::WalOptions::default() },
+            wal: wal::WalOptions { segment_bytes: plan.segment_bytes, ..wal::WalOptions::default() },
             store: store_options(plan),
             member: self.member_config(rng, plan),
             initial: Ok(Beginning { cluster_id: CLUSTER_ID, id: self.id, founders: self.founders.clone() }),

@@ -123,6 +123,10 @@ pub struct Plan {
     pub slow_link: u64,
     /// Of a thousand messages: they come seconds later, when others have long been answered.
     pub late: u64,
+    /// Of a thousand messages: they come to another member, too.
+    pub astray: u64,
+    /// Of the logs.
+    pub segment_bytes: u64,
 }
 
 impl Plan {
@@ -177,6 +181,8 @@ impl Plan {
             outbox: OUTBOX_MAX,
             slow_link: 1,
             late: 0,
+            astray: 0,
+            segment_bytes: 0,
         };
         // A member that is refused its data is replaced; beside other changes that could cost the quorum.
         if more.one_in(4) && plan.members >= 3 && !plan.reconfigure {
@@ -201,6 +207,8 @@ impl Plan {
             plan.faults.push(Fault::FullDisk);
         }
         plan.keys_at_once = [usize::MAX, 1, 2, 5][more.below(4) as usize];
+        plan.astray = if more.one_in(8) { 1 + more.below(50) } else { 0 };
+        plan.segment_bytes = [8 << 10, 16 << 10, 16 << 10, 64 << 10][more.below(4) as usize];
         plan
     }
 }

@@ -1,7 +1,7 @@
 //! Readers: each takes the newest state that its member has published and answers from it, however far the member has come
 //! meanwhile: more entries, checkpoints, compactions, defragmentations, a leader's database in the place of its own.
 
-use super::clients::Asked;
+use super::clients::{Asked, What};
 use super::world::{Event, World};
 use crate::model::{is_filtered, plain};
 use crate::verdict::Outcome;
@@ -31,6 +31,11 @@ impl World {
     pub(super) fn read(&mut self, id: u64, call: u64, who: &Who, request: &Request) -> Result<(), String> {
         let Some(asked) = self.calls.remove(&call) else { return Err(format!("a read that nobody asked: {call}")) };
         self.check_let_in(id, &asked)?;
+        // After a change of membership it is not known here whom the leader counts.
+        if matches!(asked.what, What::Read { linearizable: true }) && self.history.changed_at() <= self.plan.members {
+            self.report.confirmed_reads += u64::from(self.plan.members > 1);
+            self.confirmations.check(asked.asked_us, self.plan.members).map_err(|e| format!("{id:x}: {e}"))?;
+        }
         let reading = Reading { asked, who: who.clone(), request: request.clone(), state: self.visible(id)? };
         let node = self.nodes.get_mut(&id).expect("it lives");
         let life = node.life;

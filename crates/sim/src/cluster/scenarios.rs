@@ -1,5 +1,5 @@
 //! Worlds in which a known bug of etcd's would show (T1 to T27 of pains-and-traps): a seed's mix, bent until what the bug
-//! needs happens, and the figure that says that it did. docs/TESTING.md has those that need other means.
+//! needs happens, and the figure that says that it did. docs/TESTING.md names the tests beside them.
 
 use super::plan::{Fault, Plan};
 use super::{Report, run_shaped};
@@ -10,7 +10,7 @@ pub struct Scenario {
     pub name: &'static str,
     /// etcd's bug.
     pub bug: &'static str,
-    shape: fn(&mut Plan),
+    pub(super) shape: fn(&mut Plan),
     /// How often what the bug needs happened.
     happened: fn(&Report) -> u64,
 }
@@ -35,7 +35,8 @@ fn bare(plan: &mut Plan) {
     plan.move_leader = false;
     (plan.quota, plan.auto_compaction_ms, plan.corrupt) = (0, 0, false);
     (plan.auth, plan.downgrade, plan.roam, plan.readdress) = (false, false, false, false);
-    (plan.slow_link, plan.late) = (1, 0);
+    (plan.slow_link, plan.late, plan.astray) = (1, 0, 0);
+    plan.segment_bytes = 16 << 10;
     plan.members = plan.members.max(3);
     plan.snapshot_count = 10;
     plan.catchup_entries = 5;
@@ -242,6 +243,17 @@ pub const SCENARIOS: &[Scenario] = &[
         happened: |report| report.costly_blackouts,
     },
     Scenario {
+        name: "t11_logs_are_torn_and_rot",
+        bug: "renames of segments, lengths, torn records",
+        shape: |plan| {
+            with(plan, &[Fault::Power, Fault::Power, Fault::BadDisk, Fault::Rot]);
+            plan.fault_lasts_us = 500_000;
+            plan.sync_us = (1_000, 60_000);
+            (plan.big_values, plan.segment_bytes) = (true, 8 << 10);
+        },
+        happened: |report| report.cut_syncing.min(report.rotted[0]),
+    },
+    Scenario {
         name: "t12_killed_while_compacting",
         bug: "the revision went down: the newest ones were tombstones, already deleted",
         shape: |plan| {
@@ -271,6 +283,15 @@ pub const SCENARIOS: &[Scenario] = &[
         happened: |report| report.overtaken_watches,
     },
     Scenario {
+        name: "t15_progress_while_watchers_are_behind",
+        bug: "progress came before its events, and not at all to idle watchers",
+        shape: |plan| {
+            bare(plan);
+            (plan.streams, plan.outbox) = (4, 1);
+        },
+        happened: |report| report.bookmarks.min(report.gaps),
+    },
+    Scenario {
         name: "t16_watchers_at_a_member_that_gets_a_database",
         bug: "a restore set watchers back: they saw the past again",
         shape: |plan| {
@@ -278,6 +299,24 @@ pub const SCENARIOS: &[Scenario] = &[
             plan.streams = 4;
         },
         happened: |report| report.installed_watched,
+    },
+    Scenario {
+        name: "t17_watchers_come_go_and_fall_behind",
+        bug: "the hub's bookkeeping: watchers were cancelled twice, or forgotten",
+        shape: |plan| {
+            with(plan, &[Fault::Kill]);
+            (plan.streams, plan.roam, plan.outbox) = (8, true, 10);
+        },
+        happened: |report| report.moved_watchers.min(report.overtaken_watches),
+    },
+    Scenario {
+        name: "t18_clients_do_not_take_their_events",
+        bug: "events for slow watchers filled the memory",
+        shape: |plan| {
+            bare(plan);
+            (plan.streams, plan.outbox, plan.big_values) = (2, 1, true);
+        },
+        happened: |report| report.full_outboxes,
     },
     Scenario {
         name: "t19_reads_while_leaders_stand_still_and_change",
@@ -314,6 +353,15 @@ pub const SCENARIOS: &[Scenario] = &[
             plan.catchup_entries = 1;
         },
         happened: |report| report.joined.min(report.promoted).min(report.crashes),
+    },
+    Scenario {
+        name: "t22_messages_come_to_the_wrong_member",
+        bug: "a member took what was meant for the one whose address it has",
+        shape: |plan| {
+            with(plan, &[Fault::Isolate, Fault::Kill]);
+            plan.astray = 100;
+        },
+        happened: |report| report.astray,
     },
     Scenario {
         name: "t23_two_databases_one_after_the_other",
@@ -354,5 +402,22 @@ pub const SCENARIOS: &[Scenario] = &[
             plan.ttl = (500, 4000);
         },
         happened: |report| report.refused_as_corrupt.min(report.crashes_alarmed),
+    },
+    Scenario {
+        name: "t26_one_member_holds_something_else",
+        bug: "the corruption check passed where it could not compare",
+        shape: |plan| {
+            with(plan, &[Fault::Kill]);
+        },
+        happened: |report| report.spoiled,
+    },
+    Scenario {
+        name: "t27_hashes_across_compactions_and_databases",
+        bug: "HashKV differed between members that hold the same",
+        shape: |plan| {
+            falling_behind(plan);
+            (plan.asks, plan.compaction_batch) = (2000, 1);
+        },
+        happened: |report| report.hashes.min(report.compactions).min(report.installed),
     },
 ];

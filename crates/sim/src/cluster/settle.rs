@@ -1,6 +1,6 @@
 //! Peace: everything is mended, and the cluster must converge, serve, and have lost nothing.
 
-use super::checks::{corruption, state};
+use super::checks::{corruption, hashes, state};
 use super::clients::What;
 use super::world::World;
 use super::{Fault, Report};
@@ -58,6 +58,8 @@ impl World {
         self.report.forbidden_watches = streams.clone().map(|s| s.forbidden).sum();
         self.report.overtaken_watches = streams.clone().map(|s| s.compacted).sum();
         self.report.fragments = streams.clone().map(|s| s.fragments).sum();
+        self.report.bookmarks = streams.clone().map(|s| s.bookmarks).sum();
+        self.report.full_outboxes = streams.clone().map(|s| s.full_outboxes).sum();
         self.report.watches = streams.fold(Default::default(), |sum, s| std::array::from_fn(|n| sum[n] + s.wishes[n]));
         self.report.carried = self.net.tally;
         self.report.drifting = self.nodes.values().filter(|node| node.drift_ppm != 0).count() as u64;
@@ -65,6 +67,9 @@ impl World {
         self.report.simulated_us = self.queue.now_us();
         self.report.entries = self.history.last_index();
         self.report.leaders = self.terms.leaders();
+        self.report.votes = self.terms.votes();
+        self.report.acknowledgements = self.terms.acknowledgements;
+        self.report.successions = self.terms.successions;
         self.history.sum_up(&mut self.report);
         self.report.expired = self.clocks.expired;
         self.report.trace = self.trace.hash.0;
@@ -228,10 +233,10 @@ impl World {
             let visible = self.visible(node.id)?;
             let named = |e: String| format!("{:x}: {e}", node.id);
             state::check(&visible, &mut self.history).map_err(named)?;
-            let hash = state::check_hash(&visible, &self.history).map_err(named)?;
+            let hash = hashes::check(&visible, &self.history).map_err(named)?;
             let compaction = visible.compaction_hashes().last().copied();
             held.insert(node.id, corruption::Held { revision: visible.revision(), hash, compaction });
-            old.iter().try_for_each(|(at, hash)| state::check_old_hash(&visible, *at, *hash)).map_err(named)?;
+            old.iter().try_for_each(|(at, hash)| hashes::check_old(&visible, *at, *hash)).map_err(named)?;
             self.report.hashes += 1 + old.len() as u64;
             if let Some(streams) = &node.streams {
                 streams.check_nothing_owed(&model).map_err(named)?;

@@ -4,7 +4,7 @@
 //! with others. What is found is a world of the first seed, bent, and a life in it, and is written as one line that runs again.
 
 use super::plan::{FAULTS, Fault, Plan};
-use super::{Tail, Trace, run_traced};
+use super::{SCENARIOS, Scenario, Tail, Trace, run_traced};
 use crate::rng::Rng;
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -12,9 +12,10 @@ use std::rc::Rc;
 /// Lives that a simpler world is tried with.
 const LIVES: u64 = 4;
 
-/// One way in which a world is simpler than the seed drew it.
+/// One way in which a world is simpler than the seed drew it, or a scenario's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Bend {
+    Scenario(&'static str),
     Asks(u64),
     Members(u64),
     Without(Fault),
@@ -31,7 +32,7 @@ const PLAIN: [Plainer; 17] = [
     ("leaders-stay", |plan| plan.move_leader = false),
     ("no-defragment", |plan| plan.defragments = 0),
     ("no-images", |plan| plan.images = 0),
-    ("nothing-lost", |plan| (plan.lost, plan.doubled) = (0, 0)),
+    ("nothing-lost", |plan| (plan.lost, plan.doubled, plan.astray) = (0, 0, 0)),
     ("in-order", |plan| (plan.reorder, plan.late) = (false, 0)),
     ("clocks-agree", |plan| plan.drift_ppm = 0),
     ("time-of-day-known", |plan| plan.time_of_day_off_ms = 0),
@@ -48,6 +49,7 @@ const PLAIN: [Plainer; 17] = [
 impl Bend {
     fn apply(&self, plan: &mut Plan) {
         match self {
+            Bend::Scenario(name) => SCENARIOS.iter().filter(|s| s.name == *name).for_each(|s| (s.shape)(plan)),
             Bend::Asks(asks) => plan.asks = *asks,
             Bend::Members(members) => plan.members = *members,
             Bend::Without(fault) => plan.faults.retain(|kept| kept != fault),
@@ -71,6 +73,9 @@ impl Bend {
             let known = FAULTS.into_iter().find(|known| format!("{known:?}") == fault);
             return known.map(Bend::Without).ok_or(format!("there is no fault {fault}"));
         }
+        if let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == text) {
+            return Ok(Bend::Scenario(scenario.name));
+        }
         let known = PLAIN.iter().find(|(name, _)| *name == text);
         known.map(|(name, _)| Bend::Plain(name)).ok_or(format!("{text} is no part of a story"))
     }
@@ -82,7 +87,7 @@ impl std::fmt::Display for Bend {
             Bend::Asks(asks) => write!(f, "asks={asks}"),
             Bend::Members(members) => write!(f, "members={members}"),
             Bend::Without(fault) => write!(f, "without={fault:?}"),
-            Bend::Plain(name) => f.write_str(name),
+            Bend::Scenario(name) | Bend::Plain(name) => f.write_str(name),
         }
     }
 }
@@ -126,8 +131,13 @@ struct Told {
 
 impl Story {
     /// A seed as it is.
-    fn of(seed: u64) -> Story {
+    pub fn of(seed: u64) -> Story {
         Story { seed, life: seed, bends: Vec::new() }
+    }
+
+    /// A scenario's seed.
+    pub fn of_scenario(scenario: &Scenario, seed: u64) -> Story {
+        Story { bends: vec![Bend::Scenario(scenario.name)], ..Story::of(seed) }
     }
 
     /// The world as this story has it.
@@ -167,10 +177,9 @@ pub struct Shortened {
     pub last: Vec<String>,
 }
 
-/// Looks for a shorter story than the seed's, until `enough` says that it has looked for long enough. `None` when the seed
-/// does not fail.
-pub fn shorten(seed: u64, keep: usize, mut enough: impl FnMut() -> bool) -> Option<Shortened> {
-    let mut best = Story::of(seed);
+/// Looks for a shorter story, until `enough` says that it has looked for long enough. `None` when this one does not fail.
+pub fn shorten(story: Story, keep: usize, mut enough: impl FnMut() -> bool) -> Option<Shortened> {
+    let mut best = story;
     let first = best.tell(0)?;
     let check = check_of(&first.why);
     let mut said = first.said;
@@ -255,7 +264,13 @@ mod tests {
     #[test]
     fn a_seed_as_it_is_is_its_own_story() {
         assert_eq!(Story::of(7).run(false), super::super::run(7, false));
-        assert!(shorten(7, 0, || false).is_none(), "it does not fail");
+        assert!(shorten(Story::of(7), 0, || false).is_none(), "it does not fail");
+    }
+
+    #[test]
+    fn a_scenarios_story_is_the_same_life() {
+        let story: Story = Story::of_scenario(&SCENARIOS[0], 7).to_string().parse().unwrap();
+        assert_eq!(story.run(false), super::super::run_shaped(7, false, SCENARIOS[0].shape));
     }
 
     #[test]

@@ -1,11 +1,11 @@
 //! The event loop: turns, syncs, messages, and what comes out of them.
 
 use super::checks::leases::Clocks;
-use super::checks::{index, raft::Terms, state, writes::is_ambiguous};
+use super::checks::{index, raft::Terms, read_index::Confirmations, state, writes::is_ambiguous};
 use super::clients::Asked;
 use super::history::History;
 use super::net::Net;
-use super::node::{Effects, Input, Node, Ticket, founder};
+use super::node::{Effects, Input, Node, Ticket, founder, peer_url};
 use super::plan::Plan;
 use super::queue::Queue;
 use super::settle::Probes;
@@ -93,6 +93,10 @@ pub(super) const SALT: u64 = 0x636c_7573_7465_7273;
 /// Messages that may wait for a member's core.
 const INBOX_MAX: usize = 4096;
 
+/// Events of one life, some fifty times those of the usual one. Members that answer one another for ever, over links that double
+/// messages, would otherwise keep the simulator from telling of them.
+const EVENTS_MAX: u64 = 3_000_000;
+
 pub struct World {
     pub(super) rng: Rng,
     pub(super) plan: Plan,
@@ -105,6 +109,7 @@ pub struct World {
     pub(super) members: (u64, Vec<pb::Member>),
     pub(super) history: History,
     pub(super) terms: Terms,
+    pub(super) confirmations: Confirmations,
     /// When a leader was elected last, or a member came up: leases may have been counted anew then.
     pub(super) led_since_us: u64,
     pub(super) clocks: Clocks,
@@ -137,6 +142,7 @@ impl World {
             members: (0, Vec::new()),
             history: History::default(),
             terms: Terms::default(),
+            confirmations: Confirmations::default(),
             led_since_us: 0,
             clocks,
             calls: BTreeMap::new(),
@@ -157,7 +163,10 @@ impl World {
         let plan = self.plan.clone();
         self.say(|| format!("{plan:?}"));
         // Ids as odd as real ones: neither small nor in order.
-        let ids: Vec<u64> = (0..plan.members).map(|_| self.rng.draw() | 1).collect();
+        // Addresses are made of them, and a second founder at one address would be no member (seed 9545).
+        let mut urls = BTreeSet::new();
+        let ids = std::iter::repeat_with(|| self.rng.draw() | 1).filter(|id| urls.insert(peer_url(*id)));
+        let ids: Vec<u64> = ids.take(plan.members as usize).collect();
         let founders: Vec<_> = ids.iter().map(|id| founder(*id)).collect();
         if let [a, b, ..] = ids[..]
             && plan.slow_link > 1
@@ -184,6 +193,9 @@ impl World {
     pub(super) fn run_until(&mut self, until_us: u64) -> Result<(), String> {
         while let Some(event) = self.queue.pop_until(until_us) {
             self.report.events += 1;
+            if self.report.events > EVENTS_MAX {
+                return Err(format!("there is no end: after {EVENTS_MAX} events comes {event:?}"));
+            }
             self.happen(event)?;
         }
         Ok(())
@@ -328,6 +340,7 @@ impl World {
         let leaders = self.terms.leaders();
         for message in effects.messages {
             self.terms.sent(&message, term, &self.nodes[&id].shadow)?;
+            self.confirmations.sent(&message, now_us);
             self.send(message);
         }
         if self.terms.leaders() > leaders {
@@ -384,6 +397,17 @@ impl World {
         for at_us in arrivals {
             self.report.messages += 1;
             self.post(at_us - now_us, link.1, Packet::Raft(message.clone(), now_us));
+        }
+        if !self.peace && self.plan.astray > 0 && self.rng.below(1000) < self.plan.astray {
+            self.misdeliver(message);
+        }
+    }
+
+    /// A third member gets the message, too, as one that has another's former address.
+    fn misdeliver(&mut self, message: Message) {
+        if let Some(other) = self.nodes.keys().copied().find(|id| ![message.from, message.to].contains(id)) {
+            self.report.astray += 1;
+            self.post(self.plan.delay_us.0, other, Packet::Raft(message, self.queue.now_us()));
         }
     }
 
@@ -851,5 +875,17 @@ impl World {
         if streams > 0 {
             self.queue.after(1000, Event::Watch(id, life));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn founders_have_addresses_of_their_own() {
+        // Among so many, two ids end alike.
+        let world = World::new(1, Trace::new(false, Default::default()), |plan| plan.members = 1000);
+        assert_eq!(world.nodes.keys().map(|id| peer_url(*id)).collect::<BTreeSet<_>>().len(), 1000);
     }
 }

@@ -78,7 +78,7 @@ pub enum Effect {
         stream: StreamId,
         response: pb::WatchResponse,
     },
-    /// The same for several watchers of a stream: counts for as many.
+    /// The same for several watchers of a stream: as many responses, in one place of its outbox.
     SendBurst {
         stream: StreamId,
         burst: Burst,
@@ -405,7 +405,7 @@ impl Hub {
             self.events += seen.len() as u64;
             match &mut burst {
                 Some(burst) if Arc::ptr_eq(&burst.events, &seen) => {
-                    s.wait(0);
+                    s.join();
                     burst.watch_ids.push(id);
                 }
                 _ => {
@@ -551,7 +551,7 @@ impl Hub {
             Some(Effect::SendBurst { stream: last, burst })
                 if *last == stream && Arc::ptr_eq(&burst.events, &events) =>
             {
-                s.wait(0);
+                s.join();
                 burst.watch_ids.push(id);
             }
             _ => {

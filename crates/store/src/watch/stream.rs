@@ -133,15 +133,24 @@ fn field_len(event: usize) -> usize {
     1 + prost::length_delimiter_len(event) + event
 }
 
+/// A place of an outbox: one response, or those of a burst.
+#[derive(Debug)]
+struct Place {
+    /// Those that the client has not taken; at least one.
+    responses: usize,
+    /// Held until the last is taken.
+    bytes: usize,
+}
+
 /// One stream.
 #[derive(Debug)]
 pub(super) struct Stream {
     pub watchers: BTreeMap<i64, Watcher>,
     /// Cancelled by the server for a compaction: their ids stay taken until the client cancels them too.
     pub compacted: BTreeSet<i64>,
-    /// Bytes of the responses that the client has not taken, the oldest first.
-    waiting: VecDeque<usize>,
-    /// Their sum.
+    /// What the client has not taken, the oldest first.
+    waiting: VecDeque<Place>,
+    /// Of all of them.
     waiting_bytes: usize,
     /// Places kept for responses that follow at once.
     pub reserved: usize,
@@ -181,18 +190,32 @@ impl Stream {
 
     pub fn has_room(&self) -> bool {
         self.waiting.len() + self.reserved < OUTBOX_MAX && self.waiting_bytes < OUTBOX_BYTES
+            || failpoint::mutant!("outboxUnbounded")
     }
 
     /// A response waits for its client. `bytes`: what is in memory for it and not for the one before, too.
     pub fn wait(&mut self, bytes: usize) {
-        self.waiting.push_back(bytes);
+        self.waiting.push_back(Place { responses: 1, bytes });
         self.waiting_bytes += bytes;
     }
 
-    /// The client took the oldest `n`.
-    pub fn take(&mut self, n: usize) {
-        let n = n.min(self.waiting.len());
-        self.waiting_bytes -= self.waiting.drain(..n).sum::<usize>();
+    /// The newest burst is for one more watcher, which costs its id.
+    pub fn join(&mut self) {
+        let place = self.waiting.back_mut().expect("a burst that was not handed out yet has its place");
+        place.responses += 1;
+        place.bytes += size_of::<i64>();
+        self.waiting_bytes += size_of::<i64>();
+    }
+
+    /// The client took the oldest `n` responses.
+    pub fn take(&mut self, mut n: usize) {
+        while let Some(place) = self.waiting.pop_front_if(|place| place.responses <= n) {
+            n -= place.responses;
+            self.waiting_bytes -= place.bytes;
+        }
+        if let Some(place) = self.waiting.front_mut() {
+            place.responses -= n;
+        }
     }
 
     /// The stream's ticker: the watchers to be told of progress now, as far as there is room. The others follow when

@@ -286,6 +286,24 @@ fn watchers_that_take_fragments_keep_to_the_outbox_too() {
     assert_eq!((seen, rounds), (watchers, 2));
 }
 
+#[test]
+fn a_burst_takes_one_place_until_its_last_response_is_taken() {
+    let (mut h, mut past, watchers) = (hub(1), Past::default(), 3 * OUTBOX_MAX);
+    for _ in 0..watchers {
+        ask(&mut h, RequestUnion::CreateRequest(create("a", "", 0)));
+    }
+    let mut told_after = |taken: usize| {
+        let (change, mut out) = (past.put("a"), Vec::new());
+        h.handle(Input::Credit { stream: S, n: taken }, &mut out);
+        h.handle(Input::Published { revision: change.revision, term: 3, changes: vec![change] }, &mut out);
+        sent(out).len()
+    };
+    assert_eq!(told_after(watchers), watchers, "they are more than the outbox has places");
+    (2..OUTBOX_MAX).for_each(|_| assert_eq!(told_after(0), watchers));
+    assert_eq!(told_after(watchers), watchers, "the first place is free again");
+    assert_eq!(told_after(watchers - 1), 1, "the second is not: one watcher fills the last");
+}
+
 /// The transport ends a stream whose outbox runs over; nothing but answers to requests may go beyond it.
 #[test]
 fn what_nobody_waits_for_waits_for_room() {

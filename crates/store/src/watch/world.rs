@@ -156,8 +156,8 @@ struct World {
     clients: BTreeMap<(u64, i64), Client>,
     streams: Vec<u64>,
     opened: u64,
-    /// Responses not yet taken, by stream.
-    outbox: BTreeMap<u64, usize>,
+    /// Responses not yet taken, by stream: whether each is the last of its place.
+    outbox: BTreeMap<u64, Vec<bool>>,
     jobs: Vec<HistoryJob>,
     published: i64,
     now_ms: u64,
@@ -196,9 +196,11 @@ impl World {
         self.hub.handle(input, &mut out);
         for effect in out {
             match effect {
-                Effect::Send { stream, response } => self.absorb(stream.0, &response),
+                Effect::Send { stream, response } => self.absorb(stream.0, &response, true),
                 Effect::SendBurst { stream, burst } => {
-                    burst.responses().for_each(|response| self.absorb(stream.0, &response));
+                    for (n, response) in (1..).zip(burst.responses()) {
+                        self.absorb(stream.0, &response, n == burst.count());
+                    }
                 }
                 Effect::ReadHistory { job } => self.jobs.push(job),
                 Effect::WantPrev(_) => {}
@@ -207,12 +209,13 @@ impl World {
         assert!(self.jobs.len() <= 1, "one read at a time");
     }
 
-    fn absorb(&mut self, stream: u64, response: &pb::WatchResponse) {
+    fn absorb(&mut self, stream: u64, response: &pb::WatchResponse, ends_a_place: bool) {
         let waiting = self.outbox.entry(stream).or_default();
-        *waiting += 1;
+        waiting.push(ends_a_place);
+        let places = waiting.iter().filter(|ends| **ends).count();
         let answer = response.created || response.canceled && response.compact_revision == 0;
-        assert!(answer || *waiting <= OUTBOX_MAX, "more than the transport holds");
-        self.fullest = self.fullest.max(*waiting);
+        assert!(answer || places <= OUTBOX_MAX, "more than the transport holds");
+        self.fullest = self.fullest.max(places);
         self.events += response.events.len();
         let revision = response.header.map_or(0, |h| h.revision);
         if response.watch_id == -1 && response.canceled {
@@ -298,9 +301,9 @@ impl World {
     }
 
     fn take(&mut self, stream: u64) {
-        let waiting = self.outbox.get(&stream).copied().unwrap_or_default();
-        let n = self.random.draw(waiting + 1);
-        self.outbox.insert(stream, waiting - n);
+        let waiting = self.outbox.entry(stream).or_default();
+        let n = self.random.draw(waiting.len() + 1);
+        waiting.drain(..n);
         self.give(Input::Credit { stream: StreamId(stream), n });
     }
 
@@ -351,7 +354,7 @@ impl World {
     fn settle(&mut self) {
         for _ in 0..20_000 {
             for stream in self.streams.clone() {
-                let n = self.outbox.insert(stream, 0).unwrap_or_default();
+                let n = self.outbox.remove(&stream).unwrap_or_default().len();
                 self.give(Input::Credit { stream: StreamId(stream), n });
             }
             let Some(job) = self.jobs.pop() else { break };

@@ -2,7 +2,7 @@
 
 use crate::cluster::world::WAITED_US;
 use crate::model::Model;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, Debug)]
 struct Clock {
@@ -20,8 +20,8 @@ pub struct Clocks {
     clocks: BTreeMap<i64, Clock>,
     /// When each id was first asked for: a lease that came of it ends no earlier than a TTL after that.
     asked_us: BTreeMap<i64, u64>,
-    /// Ids that a client ever asked to be revoked: the request may still be on its way.
-    revoked: BTreeSet<i64>,
+    /// Of each id, clients' revocations that have no definite answer: they may still be on their way.
+    revoking: BTreeMap<i64, u64>,
     /// How much faster than the world's clock a member's may be, parts in a million.
     drift_ppm: u64,
     /// When members' clocks were later all at once, and by how much, ms: any of them may have been the lessor's.
@@ -41,7 +41,16 @@ impl Clocks {
 
     /// A client asks for a revocation: from now on it is no surprise.
     pub fn revocation_asked(&mut self, id: i64) {
-        self.revoked.insert(id);
+        *self.revoking.entry(id).or_default() += 1;
+    }
+
+    /// It was done or refused, and excuses nothing that comes later.
+    pub fn revocation_answered(&mut self, id: i64) {
+        *self.revoking.get_mut(&id).expect("it was asked for") -= 1;
+    }
+
+    fn is_revoking(&self, id: i64) -> bool {
+        self.revoking.get(&id).is_some_and(|open| *open > 0)
     }
 
     /// Leases that came with the log; those that went.
@@ -63,7 +72,7 @@ impl Clocks {
         let gone: Vec<i64> = self.clocks.keys().filter(|id| model.lease(**id).is_none()).copied().collect();
         for id in gone {
             let clock = self.clocks.remove(&id).expect("its key was there");
-            if self.revoked.contains(&id) {
+            if self.is_revoking(id) {
                 continue;
             }
             self.expired += 1;
@@ -99,7 +108,7 @@ impl Clocks {
     }
 
     pub fn may_be_gone(&self, id: i64, now_us: u64) -> bool {
-        self.revoked.contains(&id) || self.clocks.get(&id).is_none_or(|clock| self.earliest_us(clock) <= now_us)
+        self.is_revoking(id) || self.clocks.get(&id).is_none_or(|clock| self.earliest_us(clock) <= now_us)
     }
 
     /// A lease that should be gone, when all members have served without a fault since `quiet_us`.

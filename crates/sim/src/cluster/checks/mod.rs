@@ -1,14 +1,17 @@
 //! What must be true at every moment, one property a file.
 
 pub mod answers;
+pub mod conf_state;
 pub mod corruption;
 pub mod downgrades;
 pub mod durability;
+pub mod hashes;
 pub mod index;
 pub mod leases;
 pub mod members;
 pub mod permissions;
 pub mod raft;
+pub mod read_index;
 pub mod reads;
 pub mod state;
 pub mod writes;

@@ -1,6 +1,6 @@
 //! Raft's safety, as far as messages show it: one leader a term, one vote a term, and nothing acknowledged that is not
-//! durable; and as far as members know it: leaders count replicas of their own term's entries only, and what is applied is
-//! committed. (That all members apply the same entries, `history` sees to.)
+//! durable; and as far as members know it: a leader has all that earlier ones committed, and counts replicas of its own term's
+//! entries only; what is applied is committed. (That all members apply the same entries, `history` sees to.)
 
 use crate::cluster::shadow::Shadow;
 use api::raft::{Message, MessageType};
@@ -14,6 +14,11 @@ pub struct Terms {
     votes: BTreeMap<(u64, u64), u64>,
     /// Of each member that leads: its term, and what it had committed when it was last looked at.
     committed: BTreeMap<u64, (u64, u64)>,
+    /// Of each term: index and term of the last entry that its leader knew to be committed.
+    decided: BTreeMap<u64, (u64, u64)>,
+    /// Acknowledgements that were held against a disk, and new leaders against earlier ones.
+    pub acknowledgements: u64,
+    pub successions: u64,
 }
 
 impl Terms {
@@ -25,6 +30,7 @@ impl Terms {
     /// # Errors
     /// It must not.
     pub fn sent(&mut self, message: &Message, term: u64, log: &Shadow) -> Result<(), String> {
+        self.acknowledgements += u64::from(message.kind == MessageType::MsgAppResp && !message.reject);
         match message.kind {
             MessageType::MsgApp | MessageType::MsgHeartbeat | MessageType::MsgSnap => self.leads(message),
             MessageType::MsgVoteResp if !message.reject => {
@@ -52,8 +58,8 @@ impl Terms {
     /// A member stands so after a turn, and has applied so much.
     ///
     /// # Errors
-    /// It must not: what it applied is not committed, or it committed by counting an entry of another's term (Raft paper,
-    /// 5.4.2), which a later leader may replace.
+    /// It must not: what it applied is not committed, it leads without what is, or it committed by counting an entry of another's
+    /// term (Raft paper, 5.4.2), which a later leader may replace.
     pub fn stands(&mut self, id: u64, raft: &RawNode, applied: u64) -> Result<(), String> {
         let status = raft.basic_status();
         let (term, commit) = (status.hard_state.term, status.hard_state.commit);
@@ -65,6 +71,10 @@ impl Terms {
             return Ok(());
         }
         let before = self.committed.insert(id, (term, commit)).filter(|(led, _)| *led == term);
+        if before.is_none() {
+            self.succeeds(id, term, raft)?;
+        }
+        self.decided.extend(raft.term(commit).map(|of| (term, (commit, of))));
         let counted = before.filter(|(_, before)| *before < commit).and_then(|_| raft.term(commit));
         match counted.is_none_or(|of| of == term) {
             true => Ok(()),
@@ -75,6 +85,21 @@ impl Terms {
     /// How many there were.
     pub fn leaders(&self) -> u64 {
         self.leaders.len() as u64
+    }
+
+    /// How many were cast.
+    pub fn votes(&self) -> u64 {
+        self.votes.len() as u64
+    }
+
+    /// Leader Completeness (Raft paper, figure 3). What is in the log no longer is in the state, which is checked by itself.
+    fn succeeds(&mut self, id: u64, term: u64, raft: &RawNode) -> Result<(), String> {
+        let Some((index, of)) = self.decided.range(..term).map(|(_, entry)| *entry).max() else { return Ok(()) };
+        self.successions += 1;
+        match index <= raft.last_index() && raft.term(index).is_none_or(|own| own == of) {
+            true => Ok(()),
+            false => Err(format!("{id:x} leads term {term} without entry {index} of term {of}, which is committed")),
+        }
     }
 
     fn leads(&mut self, message: &Message) -> Result<(), String> {

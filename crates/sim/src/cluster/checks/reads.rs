@@ -39,6 +39,7 @@ impl World {
             return Err(format!("saw {seen:?}, another way led to {other:?}"));
         }
         if matches!(asked.what, What::Read { linearizable: true }) {
+            self.report.linearizable_reads += 1;
             if index < asked.told {
                 return Err(format!("is stale: {} had been told", asked.told));
             }
