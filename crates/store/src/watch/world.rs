@@ -374,7 +374,7 @@ impl World {
 #[test]
 fn every_watcher_sees_what_it_must_and_nothing_else() {
     let (mut events, mut stalled) = (0, 0);
-    for seed in 1..=150 {
+    for seed in 1..=250 {
         let mut world = World::new(seed);
         (0..800).for_each(|_| world.step());
         world.settle();
