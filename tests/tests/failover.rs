@@ -82,7 +82,7 @@ async fn a_leader_that_is_killed_is_replaced() {
     assert_eq!(told, [true; 3], "whoever looks for the cause finds elections in the log:\n{logs}");
     times.sort_unstable();
     let at = |percent: usize| times[(times.len() * percent).div_ceil(100).max(1) - 1];
-    println!("kill -9: the next write after p50 {:.1?}, p95 {:.1?} of {}", at(50), at(95), times.len());
+    println!("kill -9: the next write after p50 {:.3?}, p95 {:.3?} of {}", at(50), at(95), times.len());
     let judged = judge(&seats, &load.end().await).await;
     println!("{judged:?}");
 }

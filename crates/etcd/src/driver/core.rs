@@ -86,6 +86,8 @@ impl Core {
     /// Runs until told to stop, beginning with what came out before the threads stood. A fatal error ends the process:
     /// nothing may be answered after it.
     pub fn run(mut self, mut outputs: Vec<Output<Ticket>>) {
+        // Metrics are right when the member is said to be ready: reads may be served without a first round here.
+        self.meter.stand(&self.member, &self.shared);
         self.deliver(&mut outputs);
         loop {
             match self.step(&mut outputs) {
