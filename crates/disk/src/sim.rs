@@ -201,6 +201,16 @@ impl SimDisk {
         }
     }
 
+    /// Offset of the first byte that a failed sync has stranded: the process reads it, the platter has another, and no sync will
+    /// change that until it is written again.
+    pub fn stranded(&self, path: &Path) -> Option<u64> {
+        let s = self.state();
+        let Node::File(id) = s.names.get(path)? else { return None };
+        let Inode { now, synced, forgotten, .. } = s.inodes.get(id)?;
+        let mut bytes = forgotten.iter().flat_map(|page| page * PAGE..now.len().min((page + 1) * PAGE));
+        bytes.find(|at| now[*at] != synced.get(*at).copied().unwrap_or(0)).map(|at| at as u64)
+    }
+
     /// Paths of all files.
     pub fn list(&self) -> Vec<PathBuf> {
         self.state().names.iter().filter(|(_, n)| **n != Node::Dir).map(|(p, _)| p.clone()).collect()
@@ -784,7 +794,9 @@ mod tests {
         file.write_at(&[3], PAGE as u64).unwrap();
         file.sync_data().unwrap();
         assert_eq!(sim.read_whole(path).unwrap()[..2], [2, 2]);
+        assert_eq!(sim.stranded(path), Some(0));
         sim.reboot(Crash::Lose);
+        assert_eq!(sim.stranded(path), None);
         let there = sim.read_whole(path).unwrap();
         assert_eq!([0, PAGE, PAGE + 1, 2 * PAGE].map(|at| there[at]), [1, 3, 2, 1], "a touched page is written whole");
     }

@@ -68,6 +68,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("pagesTakenFromViews", "pages are used again while a view still reads them"),
     ("fullSegmentSyncSkipped", "a full segment is not synced before the next one begins"),
     ("outboxUnbounded", "events wait for a slow client without a limit"),
+    ("silenceCountsAsSame", "a member that tells no hash is taken to hold the same"),
     ("strayMessageTaken", "a member takes a message that is for another"),
     ("readAtRestWithPeers", "an idle leader answers reads by itself, as if it were the only member"),
     ("openedPagesNameSyncSkipped", "the name of a page store that a killed process left is not synced"),

@@ -69,7 +69,8 @@ pub fn compare_compaction(own: u64, hash: KvHash, peers: &BTreeMap<u64, Option<P
         by_hash.entry(*hash).or_default().push(*id);
     }
     if by_hash.len() == 1 {
-        return if known.len() == peers.len() { Verdict::Same } else { Verdict::Unknown };
+        let all_told = known.len() == peers.len() || failpoint::mutant!("silenceCountsAsSame");
+        return if all_told { Verdict::Same } else { Verdict::Unknown };
     }
     let members = peers.len() + 1;
     let quorum = members / 2 + 1;

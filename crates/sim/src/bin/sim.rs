@@ -37,9 +37,6 @@ usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose]
   --verbose          every event of the first run
   --keep-going       do not stop at the first seed that fails";
 
-/// Runs of scenarios that a mutant may survive.
-#[cfg(feature = "mutants")]
-const SCENARIO_RUNS: usize = 1000;
 /// How long a shorter story is looked for.
 const SHORTEN: Duration = Duration::from_secs(60);
 /// Events of it that are shown.
@@ -141,28 +138,20 @@ fn mutants(_: &Args) -> u64 {
     1
 }
 
-/// What a seed notices of a mutant, and if none does, a scenario.
+/// The first seed that notices a mutant, and what. Scenarios do not count: they are made for mistakes that are known.
 #[cfg(feature = "mutants")]
 fn notice(args: &Args, name: &'static str) -> Option<(String, String)> {
     // Mutants are switched on for a thread.
     let on = || failpoint::mutant::switch_to(Some(name)).expect("it is in the list");
-    let by_seed = lanes::find_map(args.jobs, args.seeds.clone(), |seed| {
+    let (seed, why) = lanes::find_map(args.jobs, args.seeds.clone(), |seed| {
         on();
         sim::cluster::run(seed, args.verbose).err()
-    });
-    if let Some((seed, why)) = by_seed {
-        on();
-        let short = shorten(Story::of(seed), args.shorten.unwrap_or_default());
-        failpoint::mutant::switch_to(None).expect("none is always there");
-        let lines = short.map(|s| format!(", {} events, {} in the shortest story", s.lines.0, s.lines.1));
-        return Some((format!("seed {seed}{}", lines.unwrap_or_default()), why));
-    }
-    let runs = args.seeds.clone().flat_map(|seed| sim::cluster::SCENARIOS.iter().map(move |scenario| (scenario, seed)));
-    let by_scenario = lanes::find_map(args.jobs, runs.take(SCENARIO_RUNS), |(scenario, seed)| {
-        on();
-        scenario.run(seed, args.verbose).err()
-    });
-    by_scenario.map(|((scenario, seed), why)| (format!("`{}`, seed {seed}", scenario.name), why))
+    })?;
+    on();
+    let short = shorten(Story::of(seed), args.shorten.unwrap_or_default());
+    failpoint::mutant::switch_to(None).expect("none is always there");
+    let lines = short.map(|s| format!(", {} events, {} in the shortest story", s.lines.0, s.lines.1));
+    Some((format!("seed {seed}{}", lines.unwrap_or_default()), why))
 }
 
 /// How many seeds each mutant lives.

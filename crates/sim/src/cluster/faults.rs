@@ -1,6 +1,6 @@
 //! What breaks: processes, machines, links, disks.
 
-use super::checks::index;
+use super::checks::{durability, index};
 use super::node::{Input, Node};
 use super::plan::Fault;
 use super::world::{Event, World};
@@ -279,6 +279,7 @@ impl World {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_none()) else { return Ok(()) };
         node.disk.reboot(crash);
         node.disk.inject(disk::Fault::Heal);
+        self.report.stranded_logs += u64::from(durability::check_log(&node.disk).is_err());
         let mut stored = 0;
         // Where the newest meta page rotted, the one before it counts.
         if !node.rotten {
@@ -335,6 +336,7 @@ impl World {
         let node = self.nodes.get_mut(&id).expect("it came up");
         let found = node.found();
         node.shadow.survives_in(&found).map_err(|e| format!("{id:x}: {e}"))?;
+        durability::check_log(&node.disk).map_err(|e| format!("{id:x} comes up, and {e}"))?;
         node.shadow = found;
         self.learn(id, 1)?;
         let (applied, checkpointed) = (self.visible(id)?, self.nodes[&id].checkpointed);

@@ -71,6 +71,10 @@ pub struct Report {
     pub renewed: u64,
     pub expired: u64,
     pub lease_checkpoints: u64,
+    /// Starts on a log of which a failed sync had left something in the kernel's cache alone.
+    pub stranded_logs: u64,
+    /// Revocations that one member asked of another.
+    pub revocations_forwarded: u64,
     /// What checks looked at: answers that had to be durable at a majority; HashKV of members in the end; leases that had to
     /// end in peace; states with their members and ConfState; consistent indexes of members that came back.
     pub quorums: u64,
@@ -259,6 +263,8 @@ impl Report {
             ("leases expired", self.expired),
             ("leases whose time was written down", self.lease_checkpoints),
             ("checked: durable at a majority", self.quorums),
+            ("checked: a log whose sync failed is written again", self.stranded_logs),
+            ("checked: a forwarded revocation is a client's", self.revocations_forwarded),
             ("checked: HashKV", self.hashes),
             ("checked: who is blamed for a made-up hash", self.compared),
             ("checked: who is blamed for a spoiled database", self.spoiled),

@@ -341,6 +341,7 @@ impl World {
         for message in effects.messages {
             self.terms.sent(&message, term, &self.nodes[&id].shadow)?;
             self.confirmations.sent(&message, now_us);
+            self.report.revocations_forwarded += self.clocks.sent(&message)?;
             self.send(message);
         }
         if self.terms.leaders() > leaders {

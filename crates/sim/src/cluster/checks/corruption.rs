@@ -61,12 +61,31 @@ pub fn check(own: u64, held: &BTreeMap<u64, Held>, nth: usize) -> Result<(), Str
     if let Verdict::Corrupt(found) = compare_compaction(own, compaction, &peers) {
         return Err(format!("{own:x} finds {found:x?} corrupt after a compaction: {held:?}"));
     }
+    check_incomparable(own, compaction, peers.clone(), wrong)?;
     let all_told = peers.values().all(Option::is_some) && peers.len() > 1;
     if let Some(Some(peer)) = peers.get_mut(&wrong) {
         peer.hash ^= 1;
         let found = compare_compaction(own, compaction, &peers);
         if all_told && found != Verdict::Corrupt(vec![wrong]) {
             return Err(format!("{own:x} finds {found:x?} after a compaction, and not {wrong:x} alone: {peers:?}"));
+        }
+    }
+    Ok(())
+}
+
+/// `other` tells no hash, or one of other revisions: the comparison neither passes nor blames it (T26).
+fn check_incomparable(
+    own: u64,
+    compaction: KvHash,
+    mut peers: BTreeMap<u64, Option<PeerHash>>,
+    other: u64,
+) -> Result<(), String> {
+    let elsewhere = KvHash { hash: !compaction.hash, compact_revision: compaction.compact_revision - 1, ..compaction };
+    for answer in [None, Some(told(elsewhere, compaction.revision))] {
+        peers.insert(other, answer);
+        let found = compare_compaction(own, compaction, &peers);
+        if found != Verdict::Unknown {
+            return Err(format!("{own:x} finds {found:x?}, though {other:x} can't be compared: {peers:?}"));
         }
     }
     Ok(())

@@ -1,6 +1,21 @@
-//! What a client is told is durable at a majority. (That what was durable is there after a crash, `shadow` sees to.)
+//! What a client is told is durable at a majority, and so is what a member finds in its log and counts on. (That what was durable
+//! is there after a crash, `shadow` sees to.)
 
 use crate::cluster::world::World;
+use disk::SimDisk;
+
+/// A member that has come up takes its whole log for durable: nothing of it may be in the kernel's cache alone. Seeds seldom
+/// cut the power before such a page is written again, or released.
+///
+/// # Errors
+/// A failed sync has left something there.
+pub fn check_log(disk: &SimDisk) -> Result<(), String> {
+    let mut segments = disk.list().into_iter().filter(|path| path.extension().is_some_and(|ext| ext == "wal"));
+    segments.try_for_each(|path| match disk.stranded(&path) {
+        Some(at) => Err(format!("byte {at} of {} is in the kernel's cache alone", path.display())),
+        None => Ok(()),
+    })
+}
 
 impl World {
     /// What a client is told is durable at a majority.

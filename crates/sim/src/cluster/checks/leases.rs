@@ -1,7 +1,11 @@
-//! A lease does not expire before its time, nor lives on without being renewed.
+//! A lease does not expire before its time, nor lives on without being renewed; that it has expired a leader says to its own
+//! log alone.
 
 use crate::cluster::world::WAITED_US;
 use crate::model::Model;
+use api::pb::etcdserverpb as pb;
+use api::raft::{EntryKind, Message, MessageType};
+use prost::Message as _;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Copy, Debug)]
@@ -51,6 +55,26 @@ impl Clocks {
 
     fn is_revoking(&self, id: i64) -> bool {
         self.revoking.get(&id).is_some_and(|open| *open > 0)
+    }
+
+    /// A member sends the message. Answers how many revocations it asks of another.
+    ///
+    /// # Errors
+    /// No client wants one of them: it rests on the clock of who does not lead, and knows nothing of renewals since.
+    pub fn sent(&self, message: &Message) -> Result<u64, String> {
+        if message.kind != MessageType::MsgProp {
+            return Ok(0);
+        }
+        let mut revocations = 0;
+        for entry in message.entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
+            let request = pb::InternalRaftRequest::decode(entry.data.clone()).map_err(|e| format!("{entry:?}: {e}"))?;
+            let Some(pb::LeaseRevokeRequest { id }) = request.lease_revoke else { continue };
+            if !self.is_revoking(id) {
+                return Err(format!("{:x} has {:x} revoke lease {id}, and no client asked", message.from, message.to));
+            }
+            revocations += 1;
+        }
+        Ok(revocations)
     }
 
     /// Leases that came with the log; those that went.
