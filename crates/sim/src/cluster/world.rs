@@ -341,7 +341,9 @@ impl World {
         for message in effects.messages {
             self.terms.sent(&message, term, &self.nodes[&id].shadow)?;
             self.confirmations.sent(&message, now_us);
-            self.report.revocations_forwarded += self.clocks.sent(&message)?;
+            let own = || self.calls.values().filter(|asked| asked.node == id);
+            let is_asked = |lease| own().any(|asked| matches!(asked.request, Request::LeaseRevoke(r) if r.id == lease));
+            self.report.revocations_forwarded += self.clocks.sent(&message, is_asked)?;
             self.send(message);
         }
         if self.terms.leaders() > leaders {

@@ -6,7 +6,7 @@ use crate::model::Model;
 use api::pb::etcdserverpb as pb;
 use api::raft::{EntryKind, Message, MessageType};
 use prost::Message as _;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, Debug)]
 struct Clock {
@@ -26,6 +26,8 @@ pub struct Clocks {
     asked_us: BTreeMap<i64, u64>,
     /// Of each id, clients' revocations that have no definite answer: they may still be on their way.
     revoking: BTreeMap<i64, u64>,
+    /// Request ids of revocations that were sent to another member, who may pass them on.
+    forwarded: BTreeSet<u64>,
     /// How much faster than the world's clock a member's may be, parts in a million.
     drift_ppm: u64,
     /// When members' clocks were later all at once, and by how much, ms: any of them may have been the lessor's.
@@ -57,11 +59,12 @@ impl Clocks {
         self.revoking.get(&id).is_some_and(|open| *open > 0)
     }
 
-    /// A member sends the message. Answers how many revocations it asks of another.
+    /// A member sends the message; `is_asked` tells whether a client of its own waits for a lease to be revoked. Answers how many
+    /// revocations it is the first to send.
     ///
     /// # Errors
     /// No client wants one of them: it rests on the clock of who does not lead, and knows nothing of renewals since.
-    pub fn sent(&self, message: &Message) -> Result<u64, String> {
+    pub fn sent(&mut self, message: &Message, is_asked: impl Fn(i64) -> bool) -> Result<u64, String> {
         if message.kind != MessageType::MsgProp {
             return Ok(0);
         }
@@ -69,7 +72,10 @@ impl Clocks {
         for entry in message.entries.iter().filter(|entry| entry.kind == EntryKind::Normal) {
             let request = pb::InternalRaftRequest::decode(entry.data.clone()).map_err(|e| format!("{entry:?}: {e}"))?;
             let Some(pb::LeaseRevokeRequest { id }) = request.lease_revoke else { continue };
-            if !self.is_revoking(id) {
+            if !self.forwarded.insert(request.header.map_or(0, |header| header.id)) {
+                continue;
+            }
+            if !is_asked(id) {
                 return Err(format!("{:x} has {:x} revoke lease {id}, and no client asked", message.from, message.to));
             }
             revocations += 1;
