@@ -25,6 +25,17 @@ pub fn started_on<T>(core: Option<usize>, start: impl FnOnce() -> io::Result<T>)
     started
 }
 
+/// From now on the calling thread, and those it starts, give their core to any other that wakes. Nice 19 is not enough: such a thread
+/// ends its slice first, and a request that is due meanwhile waits for the tool and not for the server.
+pub fn give_way() {
+    // SAFETY: zeros are a valid `sched_param`, which outlives the call and is only read. Where the call is refused, measured times
+    // grow and never shrink.
+    unsafe {
+        let param: libc::sched_param = std::mem::zeroed();
+        libc::pthread_setschedparam(libc::pthread_self(), libc::SCHED_IDLE, &raw const param);
+    }
+}
+
 /// Lets this process have as many open files as it may: 16,000 connections need them.
 pub fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};

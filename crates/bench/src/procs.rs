@@ -26,9 +26,8 @@ impl Usage {
         if has_ended(&stat) {
             return Err(io::Error::other(format!("process {pid} has ended")));
         }
-        let per_second = rustix::param::clock_ticks_per_second().max(1);
         let mut usage = memory(&status).ok_or_else(wrong)?;
-        usage.cpu = Duration::from_secs_f64(ticks as f64 / per_second as f64);
+        usage.cpu = of_ticks(ticks);
         Ok(usage)
     }
 
@@ -55,6 +54,20 @@ impl Usage {
 pub fn own_cpu() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or_default())
+}
+
+/// Time for which this machine's processors had work and its host ran others; `None` where the kernel does not tell.
+pub fn stolen() -> Option<Duration> {
+    stolen_ticks(&std::fs::read_to_string("/proc/stat").ok()?).map(of_ticks)
+}
+
+/// The eighth number behind `cpu` (proc_stat(5)).
+fn stolen_ticks(stat: &str) -> Option<u64> {
+    stat.lines().next()?.split_ascii_whitespace().nth(8)?.parse().ok()
+}
+
+fn of_ticks(ticks: u64) -> Duration {
+    Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second().max(1) as f64)
 }
 
 /// Whether nothing is left of it but its exit code, which nobody has taken yet.
@@ -98,6 +111,12 @@ mod tests {
         for wrong in ["", "77 (etcd", "77 (etcd) S 1 2", "77 (etcd) S 1 2 3 4 5 6 7 8 9 10 x 50"] {
             assert_eq!(cpu_ticks(wrong), None, "{wrong}");
         }
+    }
+
+    #[test]
+    fn stolen_time_is_that_of_all_processors() {
+        assert_eq!(stolen_ticks("cpu  1 2 3 4 5 6 7 80 9 10\ncpu0 1 2 3 4 5 6 7 40 9 10\n"), Some(80));
+        assert_eq!(stolen_ticks("cpu  1 2 3 4\ncpu0 1 2 3 4\n"), None);
     }
 
     #[test]

@@ -19,8 +19,6 @@ use tokio::time::{Instant, timeout_at};
 
 /// Clients that list everything.
 const LISTERS: usize = 20;
-/// The disturbance shares the load's core; its own work must not delay the measured requests.
-const NICE: i32 = 19;
 /// How often it looks whether the load has begun.
 const LOOK: Duration = Duration::from_millis(1);
 
@@ -71,8 +69,8 @@ pub fn start(
 ) -> JoinHandle<Result<Done, Failure>> {
     let (target, issued, over) = (target.clone(), issued.clone(), over.clone());
     std::thread::spawn(move || {
-        // On Linux this is the thread's and its children's own. Where it is refused the load's times grow, never shrink.
-        let _ = rustix::process::setpriority_process(None, NICE);
+        // It shares the load's core; its own work must not delay the measured requests.
+        crate::affinity::give_way();
         while issued.load(Ordering::Relaxed) == 0 {
             std::thread::sleep(LOOK);
         }

@@ -7,7 +7,7 @@ use super::server::{Place, Running, Side};
 use crate::control::Control;
 use crate::keys::Random;
 use crate::pacer::Pace;
-use crate::procs::Usage;
+use crate::procs::{self, Usage};
 use crate::runner::{self, Outcome, Plan};
 use crate::samples::Samples;
 use crate::wire::{Failure, Target};
@@ -154,12 +154,18 @@ impl Measure {
             None => Running::start(side, &self.place, RUN_DIR)?,
             Some(state) => self.seeded(side, state)?,
         };
-        match row.kind {
+        let (begun, stolen) = (Instant::now(), procs::stolen());
+        let mut figures = match row.kind {
             Kind::Load => self.load(row, &mut server),
             Kind::Watch { keys, rate } => self.watch(row, &server, keys, rate),
             Kind::Open { disturbance } => self.open(row, &server, disturbance),
             _ => self.closed(row, &server),
+        }?;
+        // Where this is more than one in a hundred, a p99 may be the host's.
+        if let Some((before, after)) = stolen.zip(procs::stolen()) {
+            figures.push("stolen % of a core", 100.0 * after.saturating_sub(before).div_duration_f64(begun.elapsed()));
         }
+        Ok(figures)
     }
 
     /// The closed-loop put rate of `side` with the clients of the open-loop rows.

@@ -48,8 +48,8 @@ const AGAINST_SECOND: &[Target] = &[
     (&["range-*"], SERVER_CPU, AtMost(0.6)),
     (&["lease-*"], RATE, AtLeast(2.0)),
     (&["txn-mixed-*"], RATE, AtLeast(2.0)),
-    (&["open-put"], P99, AtMost(HALF)),
-    (&["open-put"], "p99.9 ms", AtMost(HALF)),
+    (&["open-put*"], P99, AtMost(HALF)),
+    (&["open-put*"], "p99.9 ms", AtMost(HALF)),
     (&["watch-1-500", "watch-100-500"], P99, AtMost(HALF)),
     (&["watch-1-max"], RATE, AtLeast(1.0)),
     (&["watch-100-max"], RATE, AtLeast(4.0)),
@@ -174,7 +174,8 @@ mod tests {
             assert!(found.contains(&line.to_owned()), "{found:?}");
         }
         results[0].1[0].0.errors.insert("refused".to_owned(), 1);
-        assert!(verdicts(&results)[2].ends_with("| **errors** |"), "{:?}", verdicts(&results));
+        let line = "| open-put-defrag | p99 ÷ undisturbed |  | ≤ 1.20 | 1.10 | **errors** |";
+        assert!(verdicts(&results).contains(&line.to_owned()), "{:?}", verdicts(&results));
     }
 
     #[test]

@@ -67,11 +67,13 @@ pub struct Floors {
 
 impl Floors {
     /// The floor of requests of which the share `writes` waits for the disk: bare gRPC, and no more writes than bare group
-    /// commit has.
+    /// commit has, for the CPU time of both. A single client waits for one after the other.
     pub fn of(&self, clients: usize, writes: f64) -> Option<Floor> {
         let grpc = self.grpc.get(&clients).copied()?;
-        let commit = self.commit.get(&clients).filter(|_| writes > 0.0);
-        Some(commit.map_or(grpc, |commit| Floor { rate: grpc.rate.min(commit.rate / writes), ..grpc }))
+        let Some(commit) = self.commit.get(&clients).filter(|_| writes > 0.0) else { return Some(grpc) };
+        let (call, sync) = (1.0 / grpc.rate, writes / commit.rate);
+        let seconds = if clients == 1 { call + sync } else { call.max(sync) };
+        Some(Floor { rate: 1.0 / seconds, cpu: grpc.cpu + writes * commit.cpu, ..grpc })
     }
 
     /// All floors with their names and numbers of clients.
@@ -291,5 +293,20 @@ impl Workload for BarePut {
     async fn once(&self, _worker: &mut (), conn: &mut Conn, _sequence: u64) -> (usize, Result<(), Failure>) {
         let answer = conn.unary(Rpc::Put, self.framed.clone()).await;
         (0, answer.and_then(|answer| skim::revision(&answer).map(|_| ()).ok_or_else(malformed)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_costs_a_call_and_a_commit_which_overlap_only_among_several_clients() {
+        let floor = |rate, cpu| Floor { rate, cpu, ..Floor::default() };
+        let both = |floor| BTreeMap::from([(1, floor), (64, floor)]);
+        let floors = Floors { grpc: both(floor(8.0, 50.0)), commit: both(floor(4.0, 40.0)), ..Floors::default() };
+        assert_eq!(floors.of(1, 0.0), Some(floor(8.0, 50.0)));
+        assert_eq!(floors.of(1, 0.5), Some(floor(4.0, 70.0)));
+        assert_eq!(floors.of(64, 1.0), Some(floor(4.0, 90.0)));
     }
 }

@@ -35,8 +35,6 @@ const CHECK: Duration = Duration::from_millis(1);
 const LOOK: Duration = Duration::from_millis(100);
 /// Pause before a stream that broke is opened again.
 pub const REOPEN: Duration = Duration::from_millis(100);
-/// Where puts have a pace, their times are measured beside the watchers, whose own work on the load's core must not delay them.
-const NICE: i32 = 19;
 /// Bytes of a put's number in its value.
 const NUMBER: usize = 8;
 
@@ -205,8 +203,8 @@ fn watch_all(
     seen: &AtomicU64,
 ) -> io::Result<Heard> {
     if matches!(plan.pace, Pace::Open { .. }) {
-        // On Linux this is the thread's own. Where it is refused the puts' times grow, never shrink.
-        let _ = rustix::process::setpriority_process(None, NICE);
+        // The puts' times are measured beside the watchers, whose own work on the load's core must not delay them.
+        crate::affinity::give_way();
     }
     runtime()?.block_on(LocalSet::new().run_until(listen(plan, board, created, seen)))
 }
