@@ -107,6 +107,10 @@ pub trait File: Send + Sync {
     fn allocate(&self, len: u64) -> io::Result<()>;
     /// Gives the space of `[offset, offset + len)` back; the range reads as zeros. `Unsupported` where it can't.
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()>;
+    /// Writes zeros over `[offset, offset + len)`, where small writes are to follow.
+    fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()>;
+    /// Advises that what is cached of the file will not be read again.
+    fn evict(&self);
     /// Takes the lock without waiting: `false` when another holder has it.
     fn try_lock(&self, kind: LockKind) -> io::Result<bool>;
     /// Releases a lock taken by [`File::try_lock`].

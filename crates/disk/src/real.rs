@@ -1,7 +1,7 @@
 //! The disk of the operating system: Linux, through `std::fs` and `rustix`.
 
 use crate::{Disk, File, LockKind, Metadata, OpenOptions, SharedDisk};
-use rustix::fs::{FallocateFlags, FlockOperation, SeekFrom};
+use rustix::fs::{Advice, FallocateFlags, FlockOperation, SeekFrom};
 use rustix::io::{Errno, ReadWriteFlags};
 use std::fs;
 use std::io;
@@ -161,6 +161,19 @@ impl File for RealFile {
             rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS => io::ErrorKind::Unsupported.into(),
             other => other.into(),
         })
+    }
+
+    fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
+        // Linux caches a write in folios as large as it is, and each later write and sync walks all blocks of its folio.
+        static ZEROS: [u8; 16 << 10] = [0; _];
+        let end = offset + len;
+        let piece = |at: u64| &ZEROS[..(end - at).min(ZEROS.len() as u64) as usize];
+        (offset..end).step_by(ZEROS.len()).try_for_each(|at| self.write_at(piece(at), at))
+    }
+
+    fn evict(&self) {
+        // Advice that is not taken costs time only.
+        let _ = rustix::fs::fadvise(&self.0, 0, None, Advice::DontNeed);
     }
 
     fn try_lock(&self, kind: LockKind) -> io::Result<bool> {

@@ -699,6 +699,12 @@ impl File for SimFile {
         Ok(())
     }
 
+    fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.write_at(&vec![0; len as usize], offset)
+    }
+
+    fn evict(&self) {}
+
     fn try_lock(&self, kind: LockKind) -> io::Result<bool> {
         let handle = self.handle;
         let mut s = self.state()?;

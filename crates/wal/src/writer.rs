@@ -17,6 +17,10 @@ use std::path::{Path, PathBuf};
 
 const DIR_MODE: u32 = 0o700;
 const COPY_CHUNK: usize = 1 << 20;
+/// Bytes of zeros that are written ahead at once: a millisecond of a slow disk.
+const ZEROS_AHEAD: u64 = 128 << 10;
+/// Larger writes get none: they would have the disk write everything twice, for few syncs.
+const SMALL_WRITE: u64 = 8 << 10;
 /// What a record takes beside the data of its entry, bytes, at most.
 pub const RECORD_BYTES: usize = 64;
 
@@ -33,6 +37,8 @@ pub struct Wal {
     segments: Vec<Segment>,
     /// End of what is written to the tail.
     offset: u64,
+    /// End of the zeros that were written ahead of it.
+    zeroed: u64,
     /// End of what the tail began with.
     head: u64,
     encoder: Encoder,
@@ -71,6 +77,7 @@ impl Wal {
             last_index: 0,
             segments: vec![Segment { name, path: name.path(dir), file }],
             offset,
+            zeroed: 0,
             head: offset,
             encoder,
             unsynced: false,
@@ -134,11 +141,12 @@ impl Wal {
         let tail = self.tail();
         let outcome = tail.file.write_at(&self.encoder.buffer, self.offset).map_err(io_at(&tail.path, "write to"));
         self.poison_on_error(outcome)?;
-        self.offset += self.encoder.buffer.len() as u64;
+        let written = self.encoder.buffer.len() as u64;
+        self.offset += written;
         self.encoder.buffer.clear();
         self.encoder.buffer.shrink_to(self.options.buffer_bytes);
         self.unsynced = true;
-        Ok(())
+        if written <= SMALL_WRITE { self.zero_ahead() } else { Ok(()) }
     }
 
     /// Makes everything appended so far durable. Begins a new segment when this one is full.
@@ -274,6 +282,19 @@ impl Wal {
         Ok(())
     }
 
+    /// A sync that is the first to write a reserved block waits for the file system to record that, which takes as long again.
+    /// So one sync does it for many (PostgreSQL's `wal_init_zero`, piece by piece). What the file reads as does not change.
+    fn zero_ahead(&mut self) -> Result<(), WalError> {
+        if self.offset <= self.zeroed || self.offset >= self.options.segment_bytes {
+            return Ok(());
+        }
+        self.zeroed = self.offset.next_multiple_of(ZEROS_AHEAD).min(self.options.segment_bytes);
+        let tail = self.tail();
+        let outcome =
+            tail.file.write_zeros(self.offset, self.zeroed - self.offset).map_err(io_at(&tail.path, "write to"));
+        self.poison_on_error(outcome)
+    }
+
     /// Ends the full tail and begins the next segment. Everything appended is durable.
     fn cut(&mut self) -> Result<(), WalError> {
         let tail = self.tail();
@@ -299,7 +320,7 @@ impl Wal {
             self.disk.sync_dir(&self.dir).map_err(io_at(&self.dir, "sync"))?;
         }
         self.offset = self.encoder.buffer.len() as u64;
-        self.head = self.offset;
+        (self.head, self.zeroed) = (self.offset, 0);
         self.encoder.buffer.clear();
         self.segments.push(Segment { name, path: target, file });
         Ok(())
@@ -379,6 +400,7 @@ impl Opening {
             last_index,
             segments,
             offset: end.offset,
+            zeroed: 0,
             // What it began with is not looked for: at worst it ends early.
             head: 0,
             encoder: Encoder::new(end.crc),
@@ -483,6 +505,8 @@ fn settle_tail(disk: &dyn Disk, dir: &Path, tail: &Segment, end: End, segment_by
     if !failpoint::mutant!("openedLogSyncSkipped") {
         tail.file.sync_all().map_err(io_at(&tail.path, "sync"))?;
     }
+    // Reading has cached it in large folios, in which small appends cost a fifth more.
+    tail.file.evict();
     if failpoint::mutant!("openedLogNamesSyncSkipped") {
         return Ok(());
     }

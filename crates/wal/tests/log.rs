@@ -507,3 +507,23 @@ fn the_top_of_a_file_system_of_its_own_takes_a_log() {
     singles(&mut create(&disk).unwrap(), 1..=3);
     assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), 3);
 }
+
+#[test]
+fn zeros_go_ahead_of_small_writes_now_and_then_and_of_large_ones_never() {
+    // 300,000 bytes and their frames reach into three stretches of 128 KiB.
+    for (count, size, zeroings) in [(300, 1000, 3), (30, 10_000, 0)] {
+        let (sim, disk) = sim(1);
+        let options = WalOptions { segment_bytes: 350_000, ..WalOptions::default() };
+        let mut wal = Wal::create(disk.clone(), Path::new(DIR), metadata(), options).unwrap();
+        let before = sim.operations();
+        let entries: Vec<Entry> = (1..=count).map(|index| entry(1, index, size)).collect();
+        for one in entries.chunks(1) {
+            wal.append(&HardState::default(), one).unwrap();
+            wal.sync().unwrap();
+        }
+        assert_eq!(sim.operations() - before, 2 * count + zeroings, "a write and a sync each, of {size} bytes");
+        sim.reboot(Crash::Lose);
+        assert_eq!(sim.read_whole(&sim.list()[0]).unwrap().len(), 350_000, "zeros stay within what is reserved");
+        assert_eq!(Wal::read_only(&disk, Path::new(DIR), &start()).unwrap().entries, entries);
+    }
+}

@@ -14,13 +14,13 @@ use super::{Clock, Inbox, Shared, Ticket, queue};
 use crate::logging::{Level, Note};
 use api::pb::etcdserverpb as pb;
 use api::raft::Message as PeerMessage;
-use crossbeam_channel::RecvTimeoutError;
 use rpc::metrics;
 use server::member::{JobKind, Verify};
 use server::{Fatal, Logged, Member, Output, Request, Who};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 use tracing::{error, info};
 
@@ -273,8 +273,7 @@ impl Core {
         self.look_at_the_page_store();
         let inputs: Vec<Input> = self.peers.take().take(BATCH_MAX).collect();
         inputs.into_iter().for_each(|input| self.hear(input));
-        let inbox = self.inbox.clone();
-        for message in first.into_iter().chain(inbox.try_iter().take(BATCH_MAX)) {
+        for message in first.into_iter().chain(self.inbox.try_iter().take(BATCH_MAX)) {
             match message {
                 Message::Call { ticket, who, request } => {
                     let weight = brake::weight(&request);

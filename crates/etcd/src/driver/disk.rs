@@ -190,6 +190,14 @@ impl File for MeasuredFile {
         self.file.punch_hole(offset, len)
     }
 
+    fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
+        self.file.write_zeros(offset, len)
+    }
+
+    fn evict(&self) {
+        self.file.evict();
+    }
+
     fn try_lock(&self, kind: LockKind) -> io::Result<bool> {
         self.file.try_lock(kind)
     }

@@ -7,14 +7,14 @@ use super::{Inbox, Shared, Ticket, core, hub};
 use crate::config::Url;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use crossbeam_channel::TrySendError;
 use rpc::metrics::Figures;
 use rpc::peer::Transport;
 use rpc::{Answer, Caller, Pieces, WatchStream};
 use server::{Request, Response, Who};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::sync::{mpsc, oneshot, watch};
+use std::sync::mpsc::TrySendError;
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 
 /// Chunks of a RangeStream that may wait for the transport; each has about `--max-request-bytes`.
 const CHUNKS: usize = 4;
@@ -32,12 +32,24 @@ pub struct Door {
     pub identity: (u64, u64),
     /// Whose calls these are.
     pub home: Home,
+    /// Tells [`Door::wake_core`] that calls wait for a core that sleeps.
+    pub bell: Arc<Notify>,
 }
 
 impl Door {
+    /// Runs on the door's network thread, behind the calls that have come together: woken by the first, the core would take this
+    /// thread's processor, and a turn, for each.
+    pub async fn wake_core(self: Arc<Door>) {
+        loop {
+            self.bell.notified().await;
+            self.inbox.wake();
+        }
+    }
+
     fn send(&self, message: core::Message) {
-        match self.inbox.try_send(message) {
-            Ok(()) => {}
+        match self.inbox.try_send_quietly(message) {
+            Ok(true) => self.bell.notify_one(),
+            Ok(false) => {}
             Err(TrySendError::Full(message)) => refuse(message, api::Error::RequestTooManyRequests),
             Err(TrySendError::Disconnected(message)) => refuse(message, api::Error::Stopped),
         }

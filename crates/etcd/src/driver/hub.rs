@@ -7,10 +7,10 @@
 //! Without streams the hub is told nothing, and sleeps. The first stream makes it look at the published state *after* it
 //! asked to be told: the core, which publishes *before* it looks whether anyone wants to be told, can't slip through.
 
+use super::queue::{Receiver, Sender, queue};
 use super::readers::{Job, Readers};
 use super::{Clock, Shared, core};
 use api::pb::etcdserverpb as pb;
-use crossbeam_channel::{Receiver, Sender, TrySendError, bounded, unbounded};
 use pb::watch_request::RequestUnion;
 use rpc::{Caller, Told, metrics};
 use server::{Who, access};
@@ -18,12 +18,13 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
+use std::sync::mpsc::TrySendError;
 use std::time::{Duration, Instant};
 use store::watch::{Burst, Effect, HistoryResult, Hub, Input, OUTBOX_MAX, StreamId};
 use store::{Applied, Change};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-/// Inputs that may wait for the hub. The room for them is there from the start.
+/// Inputs that may wait for the hub.
 const INPUT_MAX: usize = 4096;
 /// How often the hub looks whether slow streams took something (etcd retries victims this often).
 const PACE_MS: u64 = 10;
@@ -43,6 +44,7 @@ const ANSWERS_ROOM: usize = 48;
 const ANSWERS_PACE: Duration = Duration::from_millis(2);
 
 /// What the hub's thread is told.
+#[derive(Debug)]
 pub enum Message {
     Open {
         stream: StreamId,
@@ -50,7 +52,7 @@ pub enum Message {
         taken: Arc<AtomicUsize>,
         alive: oneshot::Sender<()>,
     },
-    /// The permit is one of [`REQUESTS_MAX`]. Boxed, or it would make room for [`INPUT_MAX`] like it.
+    /// The permit is one of [`REQUESTS_MAX`]. Boxed, or all messages would be as large.
     Request {
         stream: StreamId,
         who: Who,
@@ -69,15 +71,14 @@ pub enum Message {
         revision: i64,
         term: u64,
     },
+    /// A completion: there are never more than jobs that the hub gave out.
+    History(HistoryResult),
 }
 
 /// The core's and the readers' end.
 #[derive(Clone, Debug)]
 pub struct Feed {
     inbox: Sender<Message>,
-    /// Not bounded by itself: there are never more results than jobs that the hub gave out. A bounded one could hold
-    /// up the readers that the hub waits for.
-    results: Sender<HistoryResult>,
     gap: Cell<bool>,
     /// Whether there are streams.
     watched: Arc<AtomicBool>,
@@ -109,7 +110,7 @@ impl Feed {
 
     /// Brings a history read back.
     pub fn history(&self, result: HistoryResult) {
-        drop(self.results.send(result));
+        drop(self.inbox.send(Message::History(result)));
     }
 }
 
@@ -253,16 +254,10 @@ impl Outlet {
     }
 }
 
-/// The hub's end of its queues.
-pub struct Inputs {
-    messages: Receiver<Message>,
-    history: Receiver<HistoryResult>,
-}
-
 /// The hub's thread.
 pub struct Runner {
     hub: Hub,
-    inputs: Inputs,
+    inputs: Receiver<Message>,
     outlets: BTreeMap<u64, Outlet>,
     /// Those that responses wait in, perhaps.
     waiting: BTreeSet<u64>,
@@ -282,17 +277,16 @@ pub struct Runner {
 }
 
 /// Both ends of the hub's inbox.
-pub fn channel() -> (Feed, Streams, Inputs) {
-    let (inbox, messages) = bounded(INPUT_MAX);
-    let (results, history) = unbounded();
-    let feed = Feed { inbox: inbox.clone(), results, gap: Cell::new(false), watched: Arc::default() };
-    (feed, Streams { inbox, next: Arc::new(AtomicU64::new(1)) }, Inputs { messages, history })
+pub fn channel() -> (Feed, Streams, Receiver<Message>) {
+    let (inbox, inputs) = queue(INPUT_MAX);
+    let feed = Feed { inbox: inbox.clone(), gap: Cell::new(false), watched: Arc::default() };
+    (feed, Streams { inbox, next: Arc::new(AtomicU64::new(1)) }, inputs)
 }
 
 impl Runner {
     pub fn new(
         hub: Hub,
-        inputs: Inputs,
+        inputs: Receiver<Message>,
         readers: Readers,
         feed: Feed,
         core: super::Inbox,
@@ -320,20 +314,11 @@ impl Runner {
     pub fn run(mut self) {
         let mut effects = Vec::new();
         loop {
-            let pace = self.pace();
-            let (messages, history) = (self.inputs.messages.clone(), self.inputs.history.clone());
-            let (message, result) = crossbeam_channel::select! {
-                recv(messages) -> message => (message.ok(), None),
-                recv(history) -> result => (None, result.ok()),
-                default(pace) => (None, None),
-            };
+            let message = self.inputs.try_iter().next().or_else(|| self.sleep());
             // First: an outbox that only seems full would send its watchers to the history.
             let taken = self.give_credit(&mut effects);
-            for message in message.into_iter().chain(messages.try_iter().take(BATCH_MAX)) {
+            for message in message.into_iter().chain(self.inputs.try_iter().take(BATCH_MAX)) {
                 self.take(message, &mut effects);
-            }
-            for result in result.into_iter().chain(history.try_iter().take(BATCH_MAX)) {
-                self.take_history(result, &mut effects);
             }
             self.pace_ms = if taken { 1 } else { (2 * self.pace_ms).min(PACE_MS) };
             // All streams are looked at: with thousands of them not for each put.
@@ -345,6 +330,16 @@ impl Runner {
             }
             self.carry_out(&mut effects);
         }
+    }
+
+    /// Until something comes, or it is time to look at streams.
+    fn sleep(&self) -> Option<Message> {
+        let message = self.inputs.recv_timeout(self.pace()).ok()?;
+        // The answers to these changes have woken a network thread, too. Where both want one processor, answers go first.
+        if let Message::Published { .. } = message {
+            std::thread::yield_now();
+        }
+        Some(message)
     }
 
     fn count(&self) {
@@ -366,11 +361,6 @@ impl Runner {
         let may_be_full = |outlet: &Outlet| self.hub.has_laggards() || outlet.outstanding >= OUTBOX_MAX;
         let wants_room = self.waiting.iter().filter_map(|id| self.outlets.get(id)).any(may_be_full);
         Duration::from_millis(if wants_room { self.pace_ms } else { IDLE_MS })
-    }
-
-    fn take_history(&mut self, result: HistoryResult, effects: &mut Vec<Effect>) {
-        self.hub.handle(Input::HistoryRead(result), effects);
-        self.carry_out(effects);
     }
 
     fn take(&mut self, message: Message, effects: &mut Vec<Effect>) {
@@ -410,6 +400,7 @@ impl Runner {
             }
             Message::Published { revision, term, changes } => Input::Published { revision, term, changes },
             Message::Resync { revision, term } => Input::Resync { revision, term },
+            Message::History(result) => Input::HistoryRead(result),
         };
         self.hub.handle(input, effects);
         self.carry_out(effects);

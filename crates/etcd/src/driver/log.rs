@@ -2,8 +2,8 @@
 //! heartbeats, votes and reads must not wait for a sync; alone, a hop between threads would only cost.
 
 use super::core::{Message, die};
+use super::queue::{Receiver, Sender, queue};
 use super::{Inbox, spawn};
-use crossbeam_channel::{Receiver, Sender, unbounded};
 use server::{Fatal, LogTask, LogWriter, Logged};
 use std::thread::JoinHandle;
 
@@ -37,7 +37,7 @@ impl Log {
     /// The operating system gave none.
     pub fn part(&mut self, inbox: &Inbox) -> Result<(), Fatal> {
         let Some(writer) = self.here.take() else { return Ok(()) };
-        let (tasks, queue) = unbounded();
+        let (tasks, queue) = queue(usize::MAX);
         let inbox = inbox.clone();
         let thread = spawn("log", move || run(*writer, &queue, &inbox))?;
         self.apart = Some(Apart { tasks, thread });

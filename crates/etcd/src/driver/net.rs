@@ -370,6 +370,7 @@ pub fn serve(
         let thread = std::thread::Builder::new().name(format!("network-{}", home.0));
         let work = move || {
             runtime.spawn(post::deliver(deliveries, door.shared.clone(), door.readers.clone()));
+            runtime.spawn(door.clone().wake_core());
             runtime.block_on(rpc::serve(taken, door, limits, web, stopped));
             runtime.shutdown_timeout(LOOKUPS_MAX);
         };

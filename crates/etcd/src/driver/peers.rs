@@ -19,6 +19,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::TrySendError;
 use std::time::Instant;
 use store::Applied;
 use tokio::sync::oneshot;
@@ -234,7 +235,9 @@ impl Door {
         let ticket = Ticket::then(move |outcome| drop(out.send(answer(outcome))));
         match self.inbox.try_send(ToCore::Call { ticket, who, request }) {
             Ok(()) => {}
-            Err(e) => super::door::refuse(e.into_inner(), api::Error::RequestTooManyRequests),
+            Err(TrySendError::Full(call) | TrySendError::Disconnected(call)) => {
+                super::door::refuse(call, api::Error::RequestTooManyRequests);
+            }
         }
         awaited
     }

@@ -189,6 +189,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
 
     let door = |home| Door {
         inbox: inbox.clone(),
+        bell: Arc::default(),
         streams: streams.clone(),
         readers: readers.clone(),
         shared: shared.clone(),

@@ -125,9 +125,9 @@ struct Given {
 }
 
 /// What a watcher is given.
-struct Offered {
+struct Offered<'a> {
     id: i64,
-    seen: Arc<Events>,
+    seen: &'a Arc<Events>,
     /// It asked for large responses in parts.
     fragment: bool,
 }
@@ -399,18 +399,18 @@ impl Hub {
             };
             if fragment {
                 s.reserved += 1;
-                fragmented.push((id, seen));
+                fragmented.push((id, seen.clone()));
                 continue;
             }
             self.events += seen.len() as u64;
             match &mut burst {
-                Some(burst) if Arc::ptr_eq(&burst.events, &seen) => {
+                Some(burst) if Arc::ptr_eq(&burst.events, seen) => {
                     s.join();
                     burst.watch_ids.push(id);
                 }
                 _ => {
                     s.wait(seen.bytes());
-                    let next = Burst { header, watch_ids: vec![id], events: seen };
+                    let next = Burst { header, watch_ids: vec![id], events: seen.clone() };
                     out.extend(burst.replace(next).map(|burst| Effect::SendBurst { stream, burst }));
                 }
             }
@@ -587,36 +587,34 @@ fn past_of<'a>(w: &Watcher, changes: impl Iterator<Item = &'a Change>) -> Option
 }
 
 /// What one watcher of the stream is to be given of the change; `None` when nothing, or later.
-fn take_up(
+fn take_up<'a>(
     s: &mut Stream,
     behind: &mut Laggards,
     hits: &[Hit],
     change: &Change,
-    last: &mut Option<Seen>,
-) -> Option<Offered> {
+    last: &'a mut Option<Seen>,
+) -> Option<Offered<'a>> {
     let &(watcher, _) = hits.first()?;
     let room = s.has_room();
     let w = s.watchers.get_mut(&watcher.1)?;
     if !w.synced || w.next > change.revision {
         return None;
     }
-    let wanted = || hits.iter().map(|(_, n)| *n).filter(|n| change.events.get(*n).is_some_and(|e| w.wants(e)));
+    // The index has compared the keys.
+    let wanted = || hits.iter().map(|(_, n)| *n).filter(|n| w.wants_kind(&change.events[*n]));
     wanted().next()?;
-    let seen = match last {
-        _ if !room => None,
-        Some(last) if last.prev_kv == w.prev_kv && wanted().eq(last.numbers.iter().copied()) => {
-            Some(last.events.clone())
-        }
-        _ => {
-            let list = wanted().filter_map(|n| change.events.get(n)).map(|e| w.present(e)).collect::<Option<_>>();
-            list.map(|list| {
-                let events = Events::new(list);
-                *last = Some(Seen { prev_kv: w.prev_kv, numbers: wanted().collect(), events: events.clone() });
-                events
-            })
-        }
+    let is_same = |last: &Seen| last.prev_kv == w.prev_kv && wanted().eq(last.numbers.iter().copied());
+    let seen = if !room {
+        None
+    } else if last.as_ref().is_some_and(is_same) {
+        last.as_mut()
+    } else {
+        let list = wanted().map(|n| w.present(&change.events[n])).collect::<Option<_>>();
+        list.map(|list| {
+            last.insert(Seen { prev_kv: w.prev_kv, numbers: wanted().collect(), events: Events::new(list) })
+        })
     };
-    let Some(seen) = seen else {
+    let Some(Seen { events: seen, .. }) = seen else {
         w.next = change.revision;
         w.synced = false;
         behind.insert((w.next, watcher));

@@ -73,11 +73,15 @@ impl Watcher {
     }
 
     pub fn wants(&self, event: &Event) -> bool {
-        let kind = match event {
+        self.wants_kind(event) && self.covers(&event.kv().key)
+    }
+
+    /// Whether its filters let the event pass.
+    pub fn wants_kind(&self, event: &Event) -> bool {
+        match event {
             Event::Put { .. } => !self.no_put,
             Event::Delete { .. } => !self.no_delete,
-        };
-        kind && self.covers(&event.kv().key)
+        }
     }
 
     /// It has been given everything up to `revision`, and nothing beyond: who learns of `revision` misses nothing.
