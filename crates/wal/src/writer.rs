@@ -292,6 +292,10 @@ impl Wal {
         let tail = self.tail();
         let outcome =
             tail.file.write_zeros(self.offset, self.zeroed - self.offset).map_err(io_at(&tail.path, "write to"));
+        // Where reservations do not hold (btrfs, zfs) there may be room for records and none for this.
+        if outcome.as_ref().is_err_and(WalError::is_for_want_of_room) {
+            return Ok(());
+        }
         self.poison_on_error(outcome)
     }
 

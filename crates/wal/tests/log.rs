@@ -527,3 +527,16 @@ fn zeros_go_ahead_of_small_writes_now_and_then_and_of_large_ones_never() {
         assert_eq!(Wal::read_only(&disk, Path::new(DIR), &start()).unwrap().entries, entries);
     }
 }
+
+#[test]
+fn the_log_does_without_zeros_that_have_no_room_but_not_with_a_disk_that_fails() {
+    for (fault, goes_on) in [(Fault::FullWrite { after: 1 }, true), (Fault::Write { after: 1 }, false)] {
+        let (sim, disk) = sim(1);
+        let mut wal = create(&disk).unwrap();
+        sim.inject(fault);
+        wal.append(&HardState::default(), &[entry(1, 1, 10)]).unwrap();
+        assert_eq!([wal.sync().is_ok(), wal.sync().is_ok()], [goes_on; 2]);
+        sim.reboot(Crash::Lose);
+        assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), usize::from(goes_on));
+    }
+}

@@ -161,7 +161,7 @@ impl Measure {
             Kind::Open { disturbance } => self.open(row, &server, disturbance),
             _ => self.closed(row, &server),
         }?;
-        // Where this is more than one in a hundred, a p99 may be the host's.
+        // Of all processors together: a few in a hundred of the two that count make a p99 the host's.
         if let Some((before, after)) = stolen.zip(procs::stolen()) {
             figures.push("stolen % of a core", 100.0 * after.saturating_sub(before).div_duration_f64(begun.elapsed()));
         }

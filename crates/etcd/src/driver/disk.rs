@@ -191,7 +191,7 @@ impl File for MeasuredFile {
     }
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
-        self.file.write_zeros(offset, len)
+        timed((self.part == Part::Log).then_some(&metrics::WAL_WRITE), || self.file.write_zeros(offset, len)).0
     }
 
     fn evict(&self) {
