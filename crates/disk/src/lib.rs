@@ -109,7 +109,7 @@ pub trait File: Send + Sync {
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()>;
     /// Writes zeros over `[offset, offset + len)`, where small writes are to follow.
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Advises that what is cached of the file will not be read again.
+    /// Advises to drop what the kernel has cached of the file and takes for written.
     fn evict(&self);
     /// Takes the lock without waiting: `false` when another holder has it.
     fn try_lock(&self, kind: LockKind) -> io::Result<bool>;

@@ -49,6 +49,8 @@ pub enum Fault {
     Read { path: PathBuf, offset: u64 },
     /// Nothing can be read at once: the kernel's cache is empty.
     Cold,
+    /// Advice to evict a file is taken: what a failed sync has stranded is gone then.
+    Evict,
     /// Only so many further bytes can be written into new space.
     Full(u64),
     /// No further failures; a pending crash is called off.
@@ -91,6 +93,7 @@ struct State {
     full_write: Option<u64>,
     bad_reads: Vec<(PathBuf, u64)>,
     cold: bool,
+    evicts: bool,
     capacity: u64,
     limit: u64,
     random: u64,
@@ -119,6 +122,7 @@ impl SimDisk {
             full_write: None,
             bad_reads: Vec::new(),
             cold: false,
+            evicts: false,
             capacity: options.capacity,
             limit: options.capacity,
             random: options.seed,
@@ -165,6 +169,7 @@ impl SimDisk {
             Fault::FullWrite { after } => s.full_write = Some(after),
             Fault::Read { path, offset } => s.bad_reads.push((path, offset)),
             Fault::Cold => s.cold = true,
+            Fault::Evict => s.evicts = true,
             Fault::Full(bytes) => s.limit = s.used().saturating_add(bytes),
             Fault::Heal => {
                 s.fail_sync = None;
@@ -172,6 +177,7 @@ impl SimDisk {
                 s.full_write = None;
                 s.bad_reads.clear();
                 s.cold = false;
+                s.evicts = false;
                 s.limit = s.capacity;
                 s.crash_at = None;
             }
@@ -235,6 +241,14 @@ impl Inode {
             let end = ((page + 1) * PAGE).min(self.synced.len());
             for at in (page * PAGE).min(end)..end {
                 self.synced[at] = before.get(at).copied().unwrap_or(0);
+            }
+        }
+    }
+
+    fn evict(&mut self) {
+        for page in std::mem::take(&mut self.forgotten) {
+            for at in page * PAGE..self.now.len().min((page + 1) * PAGE) {
+                self.now[at] = self.synced.get(at).copied().unwrap_or(0);
             }
         }
     }
@@ -703,7 +717,14 @@ impl File for SimFile {
         self.write_at(&vec![0; len as usize], offset)
     }
 
-    fn evict(&self) {}
+    fn evict(&self) {
+        if let Ok(mut s) = self.state()
+            && s.evicts
+            && let Ok(inode) = self.inode(&mut s)
+        {
+            inode.evict();
+        }
+    }
 
     fn try_lock(&self, kind: LockKind) -> io::Result<bool> {
         let handle = self.handle;

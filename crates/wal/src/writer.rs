@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 const DIR_MODE: u32 = 0o700;
 const COPY_CHUNK: usize = 1 << 20;
-/// Bytes of zeros that are written ahead at once: a millisecond of a slow disk.
+/// Bytes of zeros that are written ahead at once: a millisecond of a slow disk. Of a short segment, as the simulator's are, a quarter.
 const ZEROS_AHEAD: u64 = 128 << 10;
 /// Larger writes get none: they would have the disk write everything twice, for few syncs.
 const SMALL_WRITE: u64 = 8 << 10;
@@ -288,7 +288,8 @@ impl Wal {
         if self.offset <= self.zeroed || self.offset >= self.options.segment_bytes {
             return Ok(());
         }
-        self.zeroed = self.offset.next_multiple_of(ZEROS_AHEAD).min(self.options.segment_bytes);
+        let stretch = ZEROS_AHEAD.min(self.options.segment_bytes.div_ceil(4));
+        self.zeroed = self.offset.next_multiple_of(stretch).min(self.options.segment_bytes);
         let tail = self.tail();
         let outcome =
             tail.file.write_zeros(self.offset, self.zeroed - self.offset).map_err(io_at(&tail.path, "write to"));
@@ -502,6 +503,8 @@ fn settle_tail(disk: &dyn Disk, dir: &Path, tail: &Segment, end: End, segment_by
     if tail.file.len().map_err(io_at(&tail.path, "measure"))? > len {
         tail.file.set_len(len).map_err(io_at(&tail.path, "truncate"))?;
     }
+    // Zeros whose sync failed at the last start are in the cache alone: it is the disk that is to be looked at.
+    tail.file.evict();
     clear_from(tail, end.offset)?;
     if end.offset < segment_bytes {
         tail.file.allocate(segment_bytes).map_err(io_at(&tail.path, "allocate"))?;

@@ -198,6 +198,26 @@ fn a_failed_sync_poisons_the_log_and_its_tail_is_settled_at_open() {
     assert_eq!(open(&disk, &start()).unwrap().1.entries, [entry(1, 1, 9000)], "what open answered is durable");
 }
 
+#[test]
+fn what_a_failed_start_had_cleared_behind_the_log_is_cleared_again() {
+    const PAGE: u64 = 4096;
+    let (sim, disk) = sim(1);
+    let options = WalOptions { segment_bytes: 4 * PAGE, ..OPTIONS };
+    singles(&mut Wal::create(disk.clone(), Path::new(DIR), metadata(), options).unwrap(), 1..=3);
+    // A sector of a write whose beginning a loss of power took.
+    let path = sim.list()[0].clone();
+    let file = disk.open(&path, disk::OpenOptions::write()).unwrap();
+    file.write_at(&[7; 512], 2 * PAGE).and_then(|()| file.sync_data()).unwrap();
+    sim.inject(Fault::Evict);
+    sim.inject(Fault::Sync { after: 0 });
+    let open = || Wal::open(disk.clone(), Path::new(DIR), &start(), options).map(|(_, replay)| replay.entries.len());
+    assert!(matches!(open(), Err(WalError::Io { .. })));
+    assert_eq!(open().unwrap(), 3);
+    sim.reboot(Crash::Lose);
+    let behind = &sim.read_whole(&path).unwrap()[PAGE as usize..];
+    assert!(behind.iter().all(|byte| *byte == 0), "the log would run into it");
+}
+
 /// What the log was told, and how much of it was synced.
 #[derive(Default)]
 struct Model {
@@ -510,10 +530,11 @@ fn the_top_of_a_file_system_of_its_own_takes_a_log() {
 
 #[test]
 fn zeros_go_ahead_of_small_writes_now_and_then_and_of_large_ones_never() {
-    // 300,000 bytes and their frames reach into three stretches of 128 KiB.
-    for (count, size, zeroings) in [(300, 1000, 3), (30, 10_000, 0)] {
+    // 300,000 bytes and their frames reach into three stretches of 128 KiB, and into all quarters of a short segment.
+    for (segment, count, size, zeroings) in [(999_000, 300, 1000, 3), (350_000, 300, 1000, 4), (350_000, 30, 10_000, 0)]
+    {
         let (sim, disk) = sim(1);
-        let options = WalOptions { segment_bytes: 350_000, ..WalOptions::default() };
+        let options = WalOptions { segment_bytes: segment as u64, ..WalOptions::default() };
         let mut wal = Wal::create(disk.clone(), Path::new(DIR), metadata(), options).unwrap();
         let before = sim.operations();
         let entries: Vec<Entry> = (1..=count).map(|index| entry(1, index, size)).collect();
@@ -523,7 +544,7 @@ fn zeros_go_ahead_of_small_writes_now_and_then_and_of_large_ones_never() {
         }
         assert_eq!(sim.operations() - before, 2 * count + zeroings, "a write and a sync each, of {size} bytes");
         sim.reboot(Crash::Lose);
-        assert_eq!(sim.read_whole(&sim.list()[0]).unwrap().len(), 350_000, "zeros stay within what is reserved");
+        assert_eq!(sim.read_whole(&sim.list()[0]).unwrap().len(), segment, "zeros stay within what is reserved");
         assert_eq!(Wal::read_only(&disk, Path::new(DIR), &start()).unwrap().entries, entries);
     }
 }
