@@ -1,5 +1,9 @@
 //! The page cache: two generations. What was used since the last turn lives in the young one; when that is full the
 //! old one is dropped and they change places. Cheap, scan-tolerant enough, and never above its budget.
+//!
+//! Reads of single keys all over a database that is larger than the cache would turn it all the time, for pages that nobody comes
+//! back to. So a cache that has turned takes only some of their leaves ([`Cache::offer`]): what is in demand comes again, and gets
+//! in; the rest is read into memory that the processor has just used, which costs half.
 
 use crate::page::Page;
 use fnv::FnvBuildHasher;
@@ -7,6 +11,9 @@ use std::sync::Arc;
 
 #[expect(clippy::disallowed_types, reason = "no random seed, and nobody walks it: the order does not matter")]
 type Pages = std::collections::HashMap<u64, Arc<Page>, FnvBuildHasher>;
+
+/// Of so many leaves that are offered to a full cache it takes one.
+const OFFERED: u64 = 8;
 
 /// Pages that left the cache.
 #[derive(Debug, Default)]
@@ -19,16 +26,19 @@ pub(crate) struct Cache {
     young: Pages,
     old: Pages,
     young_bytes: usize,
+    /// The last leaf that was not taken: the next key may be its neighbour.
+    passing: Option<Arc<Page>>,
+    offers: u64,
 }
 
 impl Cache {
     pub fn new(budget: usize) -> Cache {
-        Cache { budget, young: Pages::default(), old: Pages::default(), young_bytes: 0 }
+        Cache { budget, young: Pages::default(), old: Pages::default(), young_bytes: 0, passing: None, offers: 0 }
     }
 
     /// The page, and what is dropped for it: not here, where others wait for the lock.
     pub fn find(&mut self, id: u64) -> Option<(Arc<Page>, Dropped)> {
-        if let Some(page) = self.young.get(&id) {
+        if let Some(page) = self.young.get(&id).or(self.passing.as_ref().filter(|page| page.id == id)) {
             return Some((page.clone(), Dropped::default()));
         }
         let page = self.old.remove(&id)?;
@@ -49,11 +59,75 @@ impl Cache {
         Dropped::default()
     }
 
+    /// As [`Cache::insert`], of a page that may not be asked for again. Large ones are taken: their reader may give up and leave
+    /// them to another.
+    #[must_use]
+    pub fn offer(&mut self, page: Arc<Page>) -> Dropped {
+        self.offers += 1;
+        if self.old.is_empty() || !page.is_leaf() || page.overflow > 0 || self.offers.is_multiple_of(OFFERED) {
+            return self.insert(page);
+        }
+        self.passing = Some(page);
+        Dropped::default()
+    }
+
     /// The page's bytes are about to change.
     pub fn forget(&mut self, id: u64) {
+        self.passing.take_if(|page| page.id == id);
         if let Some(page) = self.young.remove(&id) {
             self.young_bytes -= page.len();
         }
         self.old.remove(&id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::page::{LEAF, put_header};
+
+    const SIZE: usize = 512;
+
+    /// As a read of one key; whether the file was needed.
+    fn misses(cache: &mut Cache, id: u64) -> bool {
+        let missed = cache.find(id).is_none();
+        if missed {
+            let mut bytes = vec![0; SIZE];
+            put_header(&mut bytes, id, LEAF, 0, 0);
+            drop(cache.offer(Arc::new(Page::parse(id, bytes.into()).unwrap())));
+        }
+        missed
+    }
+
+    fn count_misses(cache: &mut Cache, ids: std::ops::Range<u64>) -> usize {
+        ids.filter(|id| misses(cache, *id)).count()
+    }
+
+    #[test]
+    fn what_fits_is_read_once() {
+        let mut cache = Cache::new(200 * SIZE);
+        assert_eq!([0..100, 0..100].map(|ids| count_misses(&mut cache, ids)), [100, 0]);
+    }
+
+    #[test]
+    fn pages_in_demand_get_into_a_full_cache_and_passers_by_do_not_drive_them_out() {
+        let mut cache = Cache::new(200 * SIZE);
+        count_misses(&mut cache, 1000..2000);
+        let rounds = (0..100).position(|_| count_misses(&mut cache, 0..48) == 0);
+        // An eighth of those that are left gets in each round: 8 × (1 + 1/2 + … + 1/48) is 36.
+        assert!(rounds.is_some_and(|rounds| rounds <= 40), "{rounds:?}");
+        count_misses(&mut cache, 2000..2400);
+        assert!(count_misses(&mut cache, 0..48) <= 1, "twice the cache has passed by; one of them was only passing");
+    }
+
+    #[test]
+    fn a_leaf_that_is_not_taken_serves_its_neighbours_until_it_changes() {
+        let mut cache = Cache::new(200 * SIZE);
+        count_misses(&mut cache, 1000..2000);
+        for id in 0..2 * OFFERED {
+            assert_eq!([misses(&mut cache, id), misses(&mut cache, id)], [true, false]);
+            cache.forget(id);
+            assert!(cache.find(id).is_none(), "page {id} has other bytes by now");
+        }
     }
 }

@@ -289,8 +289,12 @@ impl Inner {
         self.state.lock().expect("no panic happens under this lock")
     }
 
+    fn cache(&self) -> MutexGuard<'_, Cache> {
+        self.cache.lock().expect("no panic happens under this lock")
+    }
+
     pub fn forget(&self, page: u64) {
-        self.cache.lock().expect("no panic happens under this lock").forget(page);
+        self.cache().forget(page);
     }
 
     /// A branch or leaf page with its overflow pages. `hwm` bounds what can be asked for.
@@ -327,7 +331,8 @@ impl Inner {
         match bytes {
             Ok(bytes) => {
                 let page = Arc::new(Page::parse(id, bytes)?);
-                self.keep(&page);
+                let dropped = self.cache().offer(page.clone());
+                drop(dropped);
                 Ok(page)
             }
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::WouldBlock => Err(Error::NotInMemory),
@@ -336,12 +341,12 @@ impl Inner {
     }
 
     fn cached(&self, id: u64) -> Option<Arc<Page>> {
-        let found = self.cache.lock().expect("no panic happens under this lock").find(id);
+        let found = self.cache().find(id);
         found.map(|(page, _dropped)| page)
     }
 
     fn keep(&self, page: &Arc<Page>) {
-        let dropped = self.cache.lock().expect("no panic happens under this lock").insert(page.clone());
+        let dropped = self.cache().insert(page.clone());
         drop(dropped);
     }
 
