@@ -278,6 +278,8 @@ pub(crate) struct Streamed<S, T> {
     append: Append<T>,
     /// What was there when the head went.
     data: Vec<u8>,
+    /// Bytes that were gathered last time: room for as many is taken at once, when there is something for it.
+    usual: usize,
     /// What is being handed to the connection.
     sending: Bytes,
     /// Whether an answer is on its way.
@@ -326,6 +328,7 @@ where
             phase,
             append,
             data: Vec::new(),
+            usual: 0,
             sending: Bytes::new(),
             soon,
             gzip,
@@ -338,7 +341,7 @@ where
     /// Gathers what is there, or learns the end.
     fn advance(&mut self, cx: &mut Context<'_>) -> Result<(), Waits> {
         let Phase::Flowing(messages) = &mut self.phase else { return Ok(()) };
-        if let Poll::Ready(why) = gather(messages, self.append, &mut self.data, self.gzip, cx) {
+        if let Poll::Ready(why) = gather(messages, self.append, (&mut self.data, self.usual), self.gzip, cx) {
             self.phase = Phase::Ended(why);
             return Ok(());
         }
@@ -399,6 +402,7 @@ where
                 let (messages, bytes) = tally(&self.data);
                 counted.sent(messages, bytes);
             }
+            self.usual = self.data.len().min(TOGETHER);
             self.sending = std::mem::take(&mut self.data).into();
         }
         Poll::Ready(match self.sending.len() {
@@ -427,7 +431,7 @@ fn tally(mut framed: &[u8]) -> (u64, u64) {
 fn gather<S, T>(
     messages: &mut S,
     append: Append<T>,
-    data: &mut Vec<u8>,
+    (data, usual): (&mut Vec<u8>, usize),
     gzip: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Status>
@@ -437,6 +441,7 @@ where
     while data.len() < TOGETHER {
         match std::task::ready!(Pin::new(&mut *messages).poll_next(cx)) {
             Some(Ok(message)) => {
+                data.reserve(usual.saturating_sub(data.len()));
                 if let Err(why) = append(&message, data, gzip) {
                     return Poll::Ready(why);
                 }

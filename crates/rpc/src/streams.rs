@@ -5,14 +5,12 @@ use crate::backend::{Pieces, Told};
 use crate::messages::{Messages, PREFIX, Unread};
 use crate::services::status;
 use api::pb::etcdserverpb as pb;
-use bytes::Bytes;
 use prost::{DecodeError, Message as _};
-use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
-use store::watch::{Burst, Events};
+use store::watch::Burst;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::Stream;
 use tonic::Status;
@@ -60,12 +58,11 @@ pub(crate) struct Watching {
     ended: bool,
 }
 
-/// Responses that are alike but for the watcher's id: header and events are encoded already.
+/// Responses that are alike but for the watcher's id: the events are encoded already, and the header is once for all.
 pub(crate) struct Parts {
-    /// The field `header`, encoded.
-    header: Bytes,
-    watch_ids: VecDeque<i64>,
-    events: Arc<Events>,
+    burst: Burst,
+    /// So many of its watchers have had theirs.
+    told: usize,
 }
 
 /// Responses of a watch stream.
@@ -76,6 +73,8 @@ pub(crate) enum Responses {
 
 /// Bytes of the field `watch_id` at most.
 const ID_MAX: usize = 11;
+/// … and of the field `header`: a tag, a length, four such numbers.
+const HEADER_MAX: usize = 2 + 4 * ID_MAX;
 
 impl Responses {
     /// Adds them with their prefixes.
@@ -88,51 +87,53 @@ impl Responses {
 }
 
 impl Parts {
+    fn watch_ids(&self) -> &[i64] {
+        &self.burst.watch_ids[self.told..]
+    }
+
     /// Bytes that each takes at most.
     fn each(&self) -> usize {
-        PREFIX + self.header.len() + ID_MAX + self.events.encoded().len()
+        PREFIX + HEADER_MAX + ID_MAX + self.burst.events.encoded().len()
     }
 
     fn append(&self, out: &mut Vec<u8>, gzip: bool) -> Result<(), Status> {
+        const HEADER: u32 = 1;
+        const WATCH_ID: u32 = 2;
         if !gzip {
-            out.reserve(self.watch_ids.len() * self.each());
+            out.reserve(self.watch_ids().len() * self.each());
         }
-        for watch_id in &self.watch_ids {
-            let mut room = [0; ID_MAX];
-            let id = id_field(*watch_id, &mut room);
-            // Fields in the order of their numbers, as everyone encodes them: header, id, events.
-            append_pieces(out, &[&self.header, id, self.events.encoded()], gzip)?;
+        let (mut header, mut id) = ([0; HEADER_MAX], [0; ID_MAX]);
+        let header = field(&mut header, |room| prost::encoding::message::encode(HEADER, &self.burst.header, room));
+        for watch_id in self.watch_ids() {
+            let id = match watch_id {
+                0 => &[],
+                _ => field(&mut id, |room| prost::encoding::int64::encode(WATCH_ID, watch_id, room)),
+            };
+            // Fields in the order of their numbers, as everyone encodes them.
+            append_pieces(out, &[header, id, self.burst.events.encoded()], gzip)?;
         }
         Ok(())
     }
 
-    /// The first of them, as many as go out together; the others stay.
-    fn split(&mut self, together: usize) -> Parts {
-        let count = (together / self.each()).clamp(1, self.watch_ids.len().max(1));
-        let watch_ids = match count < self.watch_ids.len() {
-            true => self.watch_ids.drain(..count).collect(),
-            false => std::mem::take(&mut self.watch_ids),
-        };
-        Parts { header: self.header.clone(), watch_ids, events: self.events.clone() }
+    /// The first of them, as many as go out together; `None` where that is all.
+    fn split(&mut self, together: usize) -> Option<Parts> {
+        let count = (together / self.each()).max(1);
+        if count >= self.watch_ids().len() {
+            return None;
+        }
+        let (header, events) = (self.burst.header, self.burst.events.clone());
+        let burst = Burst { header, watch_ids: self.watch_ids()[..count].to_vec(), events };
+        self.told += count;
+        Some(Parts { burst, told: 0 })
     }
 }
 
-/// The field `watch_id`, which is left out when it is 0.
-fn id_field(watch_id: i64, room: &mut [u8; ID_MAX]) -> &[u8] {
-    const WATCH_ID: u32 = 2;
-    let mut left = room.as_mut_slice();
-    if watch_id != 0 {
-        prost::encoding::int64::encode(WATCH_ID, &watch_id, &mut left);
-    }
-    let length = ID_MAX - left.len();
-    room.get(..length).unwrap_or_default()
-}
-
-impl From<Burst> for Parts {
-    fn from(burst: Burst) -> Parts {
-        let header = pb::WatchResponse { header: Some(burst.header), ..Default::default() };
-        Parts { header: header.encode_to_vec().into(), watch_ids: burst.watch_ids.into(), events: burst.events }
-    }
+/// What `encode` writes into `room`.
+fn field(room: &mut [u8], encode: impl FnOnce(&mut &mut [u8])) -> &[u8] {
+    let mut left = &mut *room;
+    encode(&mut left);
+    let left = left.len();
+    &room[..room.len() - left]
 }
 
 impl Watching {
@@ -142,12 +143,7 @@ impl Watching {
 
     /// The next of a burst that has begun, as many as go out together.
     fn next_parts(&mut self) -> Option<Parts> {
-        let mut burst = self.burst.take()?;
-        let parts = burst.split(TOGETHER);
-        if !burst.watch_ids.is_empty() {
-            self.burst = Some(burst);
-        }
-        Some(parts)
+        self.burst.as_mut()?.split(TOGETHER).or_else(|| self.burst.take())
     }
 
     /// Why the client's side ended, if it failed.
@@ -173,12 +169,12 @@ impl Stream for Watching {
         }
         let (responses, count) = loop {
             if let Some(parts) = this.next_parts() {
-                let count = parts.watch_ids.len();
+                let count = parts.watch_ids().len();
                 break (Responses::Parts(parts), count);
             }
             match std::task::ready!(this.told.poll_recv(cx)) {
                 Some(Told::Response(response)) => break (Responses::One(response), 1),
-                Some(Told::Burst(burst)) => this.burst = Some(burst.into()),
+                Some(Told::Burst(burst)) => this.burst = Some(Parts { burst, told: 0 }),
                 None => {
                     this.ended = true;
                     // A member that stops: Unavailable, so that clients go on elsewhere. Canceled would end Go's
@@ -293,8 +289,8 @@ mod tests {
         use api::pb::mvccpb::KeyValue;
         use store::watch::{Config, Effect, Hub, Input, StreamId};
         let config = Config {
-            member_id: 1,
-            cluster_id: 2,
+            member_id: u64::MAX,
+            cluster_id: u64::MAX,
             revision: 1,
             term: 3,
             max_request_bytes: 1 << 20,
@@ -314,7 +310,7 @@ mod tests {
         let kv =
             Arc::new(KeyValue { key: "k".into(), value: vec![7; value].into(), mod_revision: 2, ..Default::default() });
         let change = store::Change { revision: 2, events: [store::Event::Put { kv, prev: store::Prev::None }].into() };
-        hub.handle(Input::Published { revision: 2, term: 3, changes: vec![change] }, &mut out);
+        hub.handle(Input::Published { revision: 2, term: u64::MAX, changes: vec![change] }, &mut out);
         match out.pop() {
             Some(Effect::SendBurst { burst, .. }) => (burst.clone(), burst.responses().collect()),
             other => unreachable!("{other:?}"),
