@@ -10,7 +10,8 @@
 //!
 //! `cargo run -p xtask -- dependencies` checks licences, sources and bans of everything in Cargo.lock.
 //!
-//! `cargo run -p xtask -- release` makes the tarball, the Debian package and the container images.
+//! `cargo run -p xtask -- release` makes the tarball, the Debian package and the container images; `train FILE` the profile that
+//! guides their compiler.
 
 mod dependencies;
 mod release;
@@ -47,7 +48,12 @@ fn main() -> ExitCode {
         ["docs", "--check"] => docs(true),
         ["dependencies"] => dependencies::check(),
         ["release", words @ ..] => release::run(words),
-        _ => Err(format!("usage: xtask protos [--check] | docs [--check] | dependencies | {}", release::USAGE).into()),
+        ["train", file] => release::train::run(Path::new(file)),
+        _ => Err(format!(
+            "usage: xtask protos [--check] | docs [--check] | dependencies | train FILE | {}",
+            release::USAGE
+        )
+        .into()),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

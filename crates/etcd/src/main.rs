@@ -154,9 +154,11 @@ fn refuse(failure: Failure) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// A shell, or a supervisor, shall see which signal ended the member; the first process of a container just ends.
+/// A shell, or a supervisor, shall see which signal ended the member; the first process of a container just ends. So does
+/// the build that counts what it runs (`xtask train`): ended by a signal, it would not write its counts.
 fn leave(signal: i32) -> ExitCode {
     if std::process::id() != 1
+        && option_env!("OXETCD_BUILD_COUNTS").is_none()
         && let Err(e) = signal_hook::low_level::emulate_default_handler(signal)
     {
         eprintln!("etcd: cannot end by signal {signal}: {e}");

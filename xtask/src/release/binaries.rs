@@ -61,6 +61,27 @@ impl Arch {
     }
 }
 
+/// How a build knows which code runs most (profile-guided optimisation).
+#[derive(Clone, Copy, Debug)]
+pub enum Guide<'a> {
+    /// It guesses.
+    None,
+    /// It makes a server that counts what runs.
+    Count,
+    /// By what such a server has counted: an absolute path.
+    Profile(&'a Path),
+}
+
+impl Guide<'_> {
+    fn flags(self) -> String {
+        match self {
+            Guide::None => String::new(),
+            Guide::Count => " -Cprofile-generate".to_owned(),
+            Guide::Profile(file) => format!(" -Cprofile-use={}", file.display()),
+        }
+    }
+}
+
 /// The programs, as bytes, and where they are.
 #[derive(Debug)]
 pub struct Binaries {
@@ -77,37 +98,6 @@ impl Binaries {
         };
         let files = NAMES.into_iter().map(read).collect::<std::result::Result<_, _>>()?;
         Ok(Binaries { dir: dir.to_owned(), files })
-    }
-
-    /// Builds them for a machine: the release profile, names of functions kept for traces, no path of this machine.
-    pub fn build(root: &Path, arch: Arch) -> Result<Binaries> {
-        let target = arch.target();
-        let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-        if !arch.runs_here() {
-            cross(arch, &mut cargo)?;
-        }
-        let home = std::env::var("CARGO_HOME").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cargo")));
-        let places: Vec<(String, &str)> =
-            [Some((root.display().to_string(), "/oxetcd")), home.ok().map(|home| (home, "/cargo"))]
-                .into_iter()
-                .flatten()
-                .collect();
-        // The compiler of C writes its files' names into what they assert.
-        let renamed = |flag: &str| places.iter().map(|(from, to)| format!(" {flag}={from}={to}")).collect::<String>();
-        let c = std::env::var("CFLAGS").unwrap_or_default() + &renamed("-ffile-prefix-map");
-        cargo.current_dir(root).args(["build", "--release", "--locked", "--bins", "--target", target]);
-        cargo.args(NAMES.iter().flat_map(|name| ["-p", name]));
-        cargo.env("CARGO_PROFILE_RELEASE_STRIP", "debuginfo").env("RUSTFLAGS", renamed("--remap-path-prefix").trim());
-        cargo.env("CFLAGS", c.trim());
-        if arch == Arch::Arm64 {
-            // Kernels there have pages of 4, 16 or 64 KiB; jemalloc runs where they are no larger than it was built for.
-            cargo.env("JEMALLOC_SYS_WITH_LG_PAGE", "16");
-        }
-        if !cargo.status()?.success() {
-            return Err(format!("the programs do not build for {target}: see above").into());
-        }
-        let dir = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| root.join("target"), PathBuf::from);
-        Binaries::read(&dir.join(target).join("release"))
     }
 
     /// Names and bytes.
@@ -149,6 +139,48 @@ impl Binaries {
         all.dedup();
         Ok(all)
     }
+}
+
+/// Builds the programs for a machine: the release profile, names of functions kept for traces, no path of this machine.
+/// Answers their folder.
+pub fn build(root: &Path, arch: Arch, guide: Guide<'_>) -> Result<PathBuf> {
+    let target = arch.target();
+    let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    if !arch.runs_here() {
+        cross(arch, &mut cargo)?;
+    }
+    let home = std::env::var("CARGO_HOME").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cargo")));
+    let places: Vec<(String, &str)> =
+        [Some((root.display().to_string(), "/oxetcd")), home.ok().map(|home| (home, "/cargo"))]
+            .into_iter()
+            .flatten()
+            .collect();
+    // The compiler of C writes its files' names into what they assert.
+    let renamed = |flag: &str| places.iter().map(|(from, to)| format!(" {flag}={from}={to}")).collect::<String>();
+    let c = std::env::var("CFLAGS").unwrap_or_default() + &renamed("-ffile-prefix-map");
+    cargo.current_dir(root).args(["build", "--release", "--locked", "--target", target]);
+    // All packages for one program, too: other features would give functions other names than the profile has.
+    cargo.args(NAMES.iter().flat_map(|name| ["-p", name]));
+    match guide {
+        Guide::Count => cargo.args(["--bin", "etcd"]).env("OXETCD_BUILD_COUNTS", "1"),
+        Guide::None | Guide::Profile(_) => cargo.args(NAMES.iter().flat_map(|name| ["--bin", name])),
+    };
+    let flags = renamed("--remap-path-prefix") + &guide.flags();
+    cargo.env("CARGO_PROFILE_RELEASE_STRIP", "debuginfo").env("CARGO_PROFILE_RELEASE_DEBUG", "false");
+    cargo.env("RUSTFLAGS", flags.trim()).env("CFLAGS", c.trim());
+    if arch == Arch::Arm64 {
+        // Kernels there have pages of 4, 16 or 64 KiB; jemalloc runs where they are no larger than it was built for.
+        cargo.env("JEMALLOC_SYS_WITH_LG_PAGE", "16");
+    }
+    if !cargo.status()?.success() {
+        return Err(format!("the programs do not build for {target}: see above").into());
+    }
+    Ok(target_dir(root).join(target).join("release"))
+}
+
+/// Where cargo builds.
+pub fn target_dir(root: &Path) -> PathBuf {
+    root.join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
 /// Refuses where this machine can't build for the other one; says what is missing.

@@ -7,10 +7,11 @@ mod binaries;
 mod deb;
 mod image;
 mod tarball;
+pub mod train;
 mod tree;
 
 use crate::Result;
-use binaries::{Arch, Binaries};
+use binaries::{Arch, Binaries, Guide};
 use image::Base;
 use sha2::{Digest as _, Sha256};
 use std::path::{Path, PathBuf};
@@ -18,8 +19,8 @@ use std::process::Command;
 use tree::Tree;
 
 /// How the command is called.
-pub const USAGE: &str = "xtask release [tarball] [deb] [image] [--arch amd64|arm64] [--out DIR] [--bin-dir DIR] \
-                         [--busybox FILE | --rootfs FILE]";
+pub const USAGE: &str = "xtask release [tarball] [deb] [image] [--arch amd64|arm64] [--out DIR] \
+                         [--bin-dir DIR | --profile FILE] [--busybox FILE | --rootfs FILE]";
 /// etcd's version, which the release stands in for; not by the crate `api`, whose code xtask generates.
 #[allow(dead_code, reason = "the whole table of the server's versions")]
 #[path = "../../../crates/api/src/version.rs"]
@@ -32,6 +33,7 @@ struct Wish {
     arch: Option<Arch>,
     out: Option<PathBuf>,
     bin_dir: Option<PathBuf>,
+    profile: Option<PathBuf>,
     busybox: Option<PathBuf>,
     rootfs: Option<PathBuf>,
 }
@@ -61,7 +63,7 @@ struct Release {
 /// Wrong words, a target that is not installed, a build that fails, files that are missing.
 pub fn run(words: &[&str]) -> Result<()> {
     let wish = Wish::parse(words)?;
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?;
+    let root = root()?;
     let arch = wish.arch.map_or_else(Arch::here, Ok)?;
     if !arch.runs_here()
         && let Some(kind) = [Kind::Deb, Kind::Image].into_iter().find(|kind| wish.asks_for(*kind))
@@ -72,10 +74,11 @@ pub fn run(words: &[&str]) -> Result<()> {
     let base = base.transpose()?;
     let out = wish.out.clone().unwrap_or_else(|| root.join("target").join("dist"));
     std::fs::create_dir_all(&out).map_err(|e| format!("{}: {e}", out.display()))?;
-    let binaries = match &wish.bin_dir {
-        Some(dir) => Binaries::read(dir)?,
-        None => Binaries::build(&root, arch)?,
-    };
+    let profile = wish.profile.as_deref().map(train::find).transpose()?;
+    let binaries = Binaries::read(&match &wish.bin_dir {
+        Some(dir) => dir.clone(),
+        None => binaries::build(&root, arch, profile.as_deref().map_or(Guide::None, Guide::Profile))?,
+    })?;
     let release = Release { version: version(), arch, time: time(&root)?, binaries, root };
     let mut sums = Vec::new();
     for kind in [Kind::Tarball, Kind::Deb, Kind::Image].into_iter().filter(|kind| wish.asks_for(*kind)) {
@@ -104,6 +107,7 @@ impl Wish {
                 "--arch" => wish.arch = Some(Arch::parse(value()?)?),
                 "--out" => wish.out = Some(value()?.into()),
                 "--bin-dir" => wish.bin_dir = Some(value()?.into()),
+                "--profile" => wish.profile = Some(value()?.into()),
                 "--busybox" => wish.busybox = Some(value()?.into()),
                 "--rootfs" => wish.rootfs = Some(value()?.into()),
                 _ => return Err(format!("unknown word {word:?}; usage: {USAGE}").into()),
@@ -111,6 +115,9 @@ impl Wish {
         }
         if wish.busybox.is_some() && wish.rootfs.is_some() {
             return Err("--busybox and --rootfs are two bases; give one".into());
+        }
+        if wish.bin_dir.is_some() && wish.profile.is_some() {
+            return Err("--profile guides a build, and programs of --bin-dir are built already; give one".into());
         }
         Ok(wish)
     }
@@ -172,6 +179,11 @@ fn no_place(kind: Kind, arch: Arch) -> String {
     )
 }
 
+/// Of the source tree.
+fn root() -> Result<PathBuf> {
+    Ok(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?)
+}
+
 fn version() -> String {
     format!("{}-oxetcd.{}", etcd_version::SERVER, env!("CARGO_PKG_VERSION"))
 }
@@ -203,6 +215,7 @@ mod tests {
             (&["--out"], "--out needs a value"),
             (&["--arch", "riscv64"], "amd64, arm64"),
             (&["--busybox", "a", "--rootfs", "b"], "two bases"),
+            (&["--bin-dir", "a", "--profile", "b"], "built already"),
         ] {
             let said = Wish::parse(words).unwrap_err().to_string();
             assert!(said.contains(why), "{words:?}: {said}");
