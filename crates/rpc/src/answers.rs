@@ -1,6 +1,7 @@
 //! Answers on the wire: messages with their prefix, one of them or a stream, then the trailers that tell how the call
 //! ended. Calls that are refused have only headers.
 
+use crate::courtesy::{self, Courtesy};
 use crate::ends::{End, Open};
 use crate::messages::PREFIX;
 use crate::metrics::calls::Counted;
@@ -12,7 +13,7 @@ use prost::Message;
 use server::Encoded;
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
@@ -154,6 +155,16 @@ pub(crate) struct Pieces {
     pieces: std::vec::IntoIter<Bytes>,
     /// Its call.
     open: Option<Open>,
+    courtesy: Option<Courtesy>,
+}
+
+impl Pieces {
+    fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
+        if let Some(courtesy) = &mut self.courtesy {
+            ready!(courtesy.poll_turn(cx));
+        }
+        Poll::Ready(self.pieces.next())
+    }
 }
 
 /// A stream of answers.
@@ -180,7 +191,9 @@ impl Body {
     }
 
     fn in_pieces(pieces: Vec<Bytes>) -> Body {
-        Body::Pieces(Box::new(Pieces { pieces: pieces.into_iter(), open: None }))
+        let is_long = pieces.iter().map(Bytes::len).sum::<usize>() > courtesy::LONG;
+        let courtesy = is_long.then(|| Courtesy::new(courtesy::processors_are_short()));
+        Body::Pieces(Box::new(Pieces { pieces: pieces.into_iter(), open: None, courtesy }))
     }
 
     /// Splits a long answer, and has its call last until the client has taken it.
@@ -237,7 +250,7 @@ impl http_body::Body for Body {
                 Some(_) => return Poll::Ready(message.take().map(|last| Ok(Frame::data(last)))),
                 None => Frame::trailers(fine()),
             },
-            Body::Pieces(long) => match long.pieces.next() {
+            Body::Pieces(long) => match ready!(long.poll_next(cx)) {
                 Some(piece) => return Poll::Ready(Some(Ok(Frame::data(piece)))),
                 None => Frame::trailers(fine()),
             },
@@ -439,7 +452,7 @@ where
     S: Stream<Item = Result<T, Status>> + Unpin,
 {
     while data.len() < TOGETHER {
-        match std::task::ready!(Pin::new(&mut *messages).poll_next(cx)) {
+        match ready!(Pin::new(&mut *messages).poll_next(cx)) {
             Some(Ok(message)) => {
                 data.reserve(usual.saturating_sub(data.len()));
                 if let Err(why) = append(&message, data, gzip) {

@@ -15,6 +15,7 @@ mod answers;
 mod backend;
 mod call;
 mod concurrency;
+mod courtesy;
 mod debug;
 #[doc(hidden)]
 pub mod decoders;

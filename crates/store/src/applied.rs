@@ -362,12 +362,32 @@ fn load<R: Records>(records: &R, item: &Item) -> Result<KeyValue, R::Error> {
     load_at(records, item.rev)
 }
 
+/// To be called for each small step, such as a look at a key. Finding, sorting and making room for 100,000 keys takes 15 ms, for which
+/// calls that want the same processor must not wait.
+fn steps<R: Records>(records: &R) -> impl FnMut() {
+    /// Steps that are told of at once, and what they count as: some 10 µs.
+    const STEPS: u32 = 256;
+    const BYTES: usize = 8 << 10;
+    let mut steps = 0;
+    move || {
+        steps = (steps + 1) % STEPS;
+        if steps == 0 {
+            records.pace(BYTES);
+        }
+    }
+}
+
 /// Loads them in the order in which they were written, which is that of their pages: so each page is read once, and what comes
 /// from it shares it. In the order of keys a list of 100,000 small values would read, and hold, a page for each of them.
 fn load_all<R: Records>(records: &R, found: &[(&[u8], Item)]) -> Result<Vec<KeyValue>, R::Error> {
-    let mut order: Vec<(crate::index::Rev, usize)> = found.iter().map(|(_, item)| item.rev).zip(0..).collect();
-    order.sort_unstable();
-    let mut kvs = vec![KeyValue::default(); found.len()];
+    let mut step = steps(records);
+    let mut order: Vec<(crate::index::Rev, usize)> =
+        found.iter().map(|(_, item)| item.rev).zip(0..).inspect(|_| step()).collect();
+    order.sort_unstable_by(|a, b| {
+        step();
+        a.cmp(b)
+    });
+    let mut kvs: Vec<KeyValue> = found.iter().map(|_| KeyValue::default()).inspect(|_| step()).collect();
     for (rev, place) in order {
         kvs[place] = load_at(records, rev)?;
     }
@@ -476,7 +496,8 @@ fn part<R: Records>(keys: &KeyIndex, records: &R, r: &pb::RangeRequest, at: i64)
         inside(item.rev.main, r.min_mod_revision, r.max_mod_revision)
             && inside(item.created, r.min_create_revision, r.max_create_revision)
     };
-    let mut found: Vec<(&[u8], Item)> = keys.live(span, at).take(fetch).collect();
+    let mut step = steps(records);
+    let mut found: Vec<(&[u8], Item)> = keys.live(span, at).take(fetch).inspect(|_| step()).collect();
     let counted = found.len() < fetch;
     response.count = found.len() as i64;
     found.retain(|(_, item)| passes(item));

@@ -91,6 +91,9 @@ pub trait Records {
     type Error: From<Error>;
 
     fn put_record(&self, rev: Rev) -> Result<Option<Bytes>, Self::Error>;
+
+    /// Told of work beside the records', as so many bytes; may wait.
+    fn pace(&self, _bytes: usize) {}
 }
 
 impl Records for Backend {
@@ -122,6 +125,11 @@ impl Records for Unhurried<'_> {
             true => Ok(value),
             false => Err(api::Error::Canceled.into()),
         }
+    }
+
+    fn pace(&self, bytes: usize) {
+        // That nobody waits any longer the next record learns.
+        (self.patience)(bytes);
     }
 }
 

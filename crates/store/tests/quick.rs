@@ -197,8 +197,13 @@ fn a_list_reads_its_records_as_they_were_written() {
     let (applied, _) = world.publish();
     let read = std::cell::RefCell::new(Vec::new());
     let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..pb::RangeRequest::default() };
+    // What is no record is told of as more bytes than any of these has.
+    let (is_record, steps) = (|bytes| bytes < 8 << 10, std::cell::Cell::new(0));
     let note = |bytes| {
-        read.borrow_mut().push(bytes);
+        match is_record(bytes) {
+            true => read.borrow_mut().push(bytes),
+            false => steps.set(steps.get() + 1),
+        }
         true
     };
     let listed = applied.unhurried_range(&all, &note).unwrap().kvs;
@@ -207,9 +212,10 @@ fn a_list_reads_its_records_as_they_were_written() {
         read.borrow().is_sorted() && read.borrow().len() == 500,
         "each value is longer than the one before: {read:?}"
     );
+    assert!(steps.get() >= 4 * 500 / 256, "each key is found, listed, sorted and given a place: {steps:?}");
     // Who went away in the middle keeps nobody busy with the rest.
     let looked = std::cell::Cell::new(0);
-    let is_awaited = |_| looked.replace(looked.get() + 1) < 10;
+    let is_awaited = |bytes| !is_record(bytes) || looked.replace(looked.get() + 1) < 10;
     let given_up = applied.unhurried_range(&all, &is_awaited);
     assert!(matches!(given_up, Err(store::Error::Refused(api::Error::Canceled))) && looked.get() == 11, "{given_up:?}");
 }

@@ -120,3 +120,37 @@ async fn a_large_message_is_the_same_in_pieces() {
         assert_eq!(told(pieces.last().unwrap().as_ref().unwrap_err()), ("0", None));
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_long_answer_yields_between_stretches_and_naps_where_calls_want_its_processor() {
+    use std::time::Duration;
+    use tokio::time::{Instant, advance};
+    const LONG: usize = 2 * courtesy::LONG / PIECE;
+    // Each piece takes 50 µs: two are a stretch.
+    const GAPS: usize = LONG / 2 - 1;
+    for (pieces, short, called, pauses_and_naps) in [
+        (LONG, true, false, (GAPS, 0)),
+        (LONG, false, true, (GAPS, 0)),
+        (LONG, true, true, (GAPS, GAPS)),
+        (LONG / 2, true, true, (0, 0)),
+    ] {
+        let mut body = Body::in_pieces(vec![Bytes::from(vec![7; PIECE]); pieces]);
+        let Body::Pieces(long) = &mut body else { unreachable!("it is in pieces") };
+        long.courtesy.iter_mut().for_each(|courtesy| *courtesy = Courtesy::new(short));
+        let (mut polls, mut naps) = (0, 0);
+        for _ in 0..pieces {
+            let asked = Instant::now();
+            if called {
+                courtesy::note_call(asked);
+            }
+            let frame = std::future::poll_fn(|cx| {
+                polls += 1;
+                Pin::new(&mut body).poll_frame(cx)
+            });
+            assert!(frame.await.is_some_and(|frame| frame.is_ok_and(|frame| frame.is_data())));
+            naps += usize::from(Instant::now() > asked);
+            advance(Duration::from_micros(50)).await;
+        }
+        assert_eq!((polls - pieces, naps), pauses_and_naps, "{pieces} pieces; short: {short}; calls come: {called}");
+    }
+}
