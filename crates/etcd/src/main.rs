@@ -158,7 +158,8 @@ fn refuse(failure: Failure) -> ExitCode {
 /// the build that counts what it runs (`xtask train`): ended by a signal, it would not write its counts.
 fn leave(signal: i32) -> ExitCode {
     if std::process::id() != 1
-        && option_env!("OXETCD_BUILD_COUNTS").is_none()
+        // Not known to the compiler: the profile is of this function, too.
+        && std::hint::black_box(option_env!("OXETCD_BUILD_COUNTS")).is_none()
         && let Err(e) = signal_hook::low_level::emulate_default_handler(signal)
     {
         eprintln!("etcd: cannot end by signal {signal}: {e}");

@@ -40,13 +40,19 @@ pub fn run(file: &Path) -> Result<()> {
     if !bench.is_file() {
         return Err(format!("{} is missing: cargo build --release -p bench", bench.display()).into());
     }
-    let server = binaries::build(&root, Arch::here()?, Guide::Count)?.join("etcd");
+    // Now, not after minutes of work; and a training that fails leaves no older profile to be taken for its own.
+    let tried = std::fs::write(file, "").and_then(|()| std::fs::remove_file(file));
+    tried.map_err(|e| format!("{}: {e}", file.display()))?;
+    let built = binaries::build(&root, Arch::here()?, Guide::Count)?.join("etcd");
     let work = target.join("train");
     if work.exists() {
         std::fs::remove_dir_all(&work)?;
     }
     let (counts, certs) = (work.join("counts"), work.join("certs"));
     std::fs::create_dir_all(&counts)?;
+    // Where releases are built it might be taken for one.
+    let server = work.join("etcd");
+    std::fs::rename(built, &server)?;
     output(Command::new(root.join("contrib/tls-setup/tls-setup")).arg("--out").arg(&certs))?;
     for Lesson { rows, members, tls } in LESSONS {
         let mut compare = Command::new(&bench);
