@@ -59,3 +59,21 @@ fn each_known_bug_has_its_place() {
         assert!(text.contains(&format!("`{}`", scenario.name)), "{} has no row", scenario.name);
     }
 }
+
+#[test]
+fn each_mutant_is_told_of_with_a_seed_that_notices_it() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let read = |file| std::fs::read_to_string(root.join(file)).unwrap();
+    let (text, list) = (read("docs/TESTING.md"), read("crates/failpoint/src/mutant.rs"));
+    let (_, text) = text.split_once("### Mutants").expect("they have their section");
+    // As text: only a build with mutants has the list.
+    let list =
+        list.split_once("pub const MUTANTS").and_then(|(_, rest)| rest.split_once("\n];")).expect("it is there").0;
+    let names: Vec<&str> = list.split('"').skip(1).step_by(4).collect();
+    assert!(names.len() >= 25, "{names:?}");
+    for name in names {
+        let row = text.lines().find(|line| line.starts_with(&format!("| `{name}` |")));
+        let seed = row.and_then(|row| row.trim_end_matches('|').rsplit('|').next()?.trim().parse::<u64>().ok());
+        assert!(seed.is_some_and(|seed| seed < 500), "{name}: {row:?}");
+    }
+}
