@@ -172,7 +172,7 @@ impl File for RealFile {
     }
 
     fn evict(&self) {
-        // Advice that is not taken costs time only.
+        // Advice: whether it is taken the kernel does not tell, and a folio that is dirty in part stays whole.
         let _ = rustix::fs::fadvise(&self.0, 0, None, Advice::DontNeed);
     }
 
