@@ -3,7 +3,7 @@
 //! A socket that takes all keeps a network thread at one answer for as long as that is: 30 ms for a list of 100,000 keys. So a long
 //! answer is sent in stretches, and between them the thread's other sockets are looked at. That does not let the core's thread in, where
 //! both want one processor: there it naps instead, while calls come to this thread. Naps cost the answer dearly, since timers count
-//! milliseconds: it goes at about 100 MB/s.
+//! milliseconds, and only a few pieces go between two.
 
 use std::cell::Cell;
 use std::pin::Pin;
