@@ -3,7 +3,7 @@
 //!
 //! Reads of single keys all over a database that is larger than the cache would turn it all the time, for pages that nobody comes
 //! back to. So a cache that has turned takes only some of their leaves ([`Cache::offer`]): what is in demand comes again, and gets
-//! in; the rest is read into memory that the processor has just used, which costs half.
+//! in; the rest is read into memory that the processor has just used.
 
 use crate::page::Page;
 use fnv::FnvBuildHasher;
