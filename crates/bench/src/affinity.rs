@@ -1,7 +1,8 @@
 //! Which core runs what: servers on one, load on another, so that neither takes time from the other.
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
-use std::io;
+use std::fs::File;
+use std::io::{self, Write as _};
 
 /// Binds the calling thread, and every thread and process it starts from now on, to one core.
 pub fn pin(core: usize) -> io::Result<()> {
@@ -34,6 +35,21 @@ pub fn give_way() {
         let param: libc::sched_param = std::mem::zeroed();
         libc::pthread_setschedparam(libc::pthread_self(), libc::SCHED_IDLE, &raw const param);
     }
+}
+
+/// While the answer is open no processor sleeps (Linux's PM QoS, which `cyclictest` and tuned's `latency-performance` use). Of a
+/// virtual machine's, one that sleeps waits for the host before it runs again: for milliseconds, where that has other guests.
+///
+/// # Errors
+/// There is no such device, or it is root's.
+pub fn keep_awake() -> io::Result<File> {
+    const DEVICE: &str = "/dev/cpu_dma_latency";
+    const MICROSECONDS_TO_WAKE: i32 = 0;
+    let ask = || {
+        let mut device = File::options().write(true).open(DEVICE)?;
+        device.write_all(&MICROSECONDS_TO_WAKE.to_ne_bytes()).map(|()| device)
+    };
+    ask().map_err(|e| io::Error::new(e.kind(), format!("{DEVICE}: {e}; run as root, or without --awake")))
 }
 
 /// Lets this process have as many open files as it may: 16,000 connections need them.

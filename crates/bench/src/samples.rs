@@ -18,7 +18,8 @@ const OTHER_ERRORS: &str = "(other errors)";
 #[derive(Clone, Debug, Default)]
 pub struct Samples {
     exact: Vec<u64>,
-    buckets: BTreeMap<u64, u64>,
+    /// How many each holds, by [`bucket`]; as long as the longest time needs.
+    buckets: Vec<u64>,
     len: u64,
     errors: BTreeMap<String, u64>,
     seconds: Option<Seconds>,
@@ -48,8 +49,15 @@ impl Samples {
         if self.exact.len() < EXACT_MAX {
             self.exact.push(nanos);
         } else {
-            *self.buckets.entry(bucket(nanos)).or_default() += 1;
+            self.count(bucket(nanos), 1);
         }
+    }
+
+    fn count(&mut self, bucket: usize, times: u64) {
+        if self.buckets.len() <= bucket {
+            self.buckets.resize(bucket + 1, 0);
+        }
+        self.buckets[bucket] += times;
     }
 
     /// Counts a failure.
@@ -72,8 +80,8 @@ impl Samples {
         for nanos in other.exact {
             self.add_nanos(nanos);
         }
-        for (value, count) in other.buckets {
-            *self.buckets.entry(value).or_default() += count;
+        for (bucket, count) in other.buckets.into_iter().enumerate() {
+            self.count(bucket, count);
             self.len += count;
         }
         for (text, count) in other.errors {
@@ -114,7 +122,9 @@ impl Samples {
     /// The times in order.
     pub fn distribution(&self) -> Distribution {
         let mut sorted: Vec<(u64, u64)> = self.exact.iter().map(|nanos| (*nanos, 1)).collect();
-        sorted.extend(self.buckets.iter().map(|(value, count)| (*value, *count)));
+        sorted.extend(
+            self.buckets.iter().enumerate().filter(|(_, count)| **count > 0).map(|(n, count)| (top(n), *count)),
+        );
         sorted.sort_unstable();
         Distribution { sorted, len: self.len }
     }
@@ -125,11 +135,17 @@ fn unix_second(ago: Duration) -> u64 {
     now.saturating_sub(ago).as_secs()
 }
 
-/// The largest value that shares `nanos`' bucket.
-fn bucket(nanos: u64) -> u64 {
+/// The number of `nanos`' bucket: how often it has to be halved to have ten bits, and those.
+fn bucket(nanos: u64) -> usize {
     let bits = u64::BITS - nanos.leading_zeros();
     let shift = bits.saturating_sub(STEPS_BITS + 1);
-    (nanos >> shift << shift) | ((1u64 << shift) - 1)
+    ((u64::from(shift) << STEPS_BITS) + (nanos >> shift)) as usize
+}
+
+/// The largest value of a bucket.
+fn top(bucket: usize) -> u64 {
+    let shift = (bucket as u64 >> STEPS_BITS).saturating_sub(1);
+    (bucket as u64 - (shift << STEPS_BITS)) << shift | ((1 << shift) - 1)
 }
 
 /// Response times in order, as (nanoseconds, how often).
@@ -331,7 +347,7 @@ mod tests {
     fn a_bucket_is_at_most_a_512th_wide() {
         for shift in 0..60 {
             for value in [(1u64 << shift), (1 << shift) + 1, (3 << shift) / 2, (1 << shift) * 2 - 1] {
-                let top = bucket(value);
+                let top = top(bucket(value));
                 assert!(top >= value && (top - value) as f64 <= value as f64 / 512.0, "{value} in {top}");
             }
         }

@@ -39,7 +39,13 @@ impl<'a> Fields<'a> {
         Fields { rest: message }
     }
 
+    #[inline(always)]
     fn varint(&mut self) -> Option<u64> {
+        // All tags, and most lengths.
+        if let [byte @ ..0x80, rest @ ..] = self.rest {
+            self.rest = rest;
+            return Some(u64::from(*byte));
+        }
         let mut value = 0;
         for (i, byte) in self.rest.iter().enumerate().take(10) {
             value |= u64::from(byte & 0x7f) << (7 * i);
@@ -57,6 +63,7 @@ impl<'a> Fields<'a> {
         Some(taken)
     }
 
+    #[inline(always)]
     fn field(&mut self) -> Option<(u32, Value<'a>)> {
         let tag = self.varint()?;
         let value = match tag & 7 {
@@ -76,6 +83,7 @@ impl<'a> Fields<'a> {
 impl<'a> Iterator for Fields<'a> {
     type Item = Option<(u32, Value<'a>)>;
 
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         if self.rest.is_empty() {
             return None;

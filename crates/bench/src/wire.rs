@@ -16,8 +16,8 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 
-/// Bytes a server may send ahead of our reading: per stream and per connection.
-const STREAM_WINDOW: u32 = 64 << 20;
+/// Bytes a server may send ahead of our reading: per stream, the most that grpc-go's clients allow, and per connection.
+const STREAM_WINDOW: u32 = 16 << 20;
 const CONNECTION_WINDOW: u32 = 1 << 30;
 /// Largest frame taken.
 const FRAME_MAX: u32 = 1 << 20;

@@ -56,6 +56,12 @@ pub const SHARED: &[Flag] = &[
     Flag::new("json", Form::Text, "", "file that gets one JSON object a run"),
     Flag::new("server-core", Form::Int, "0", "core of the servers, -1: any"),
     Flag::new("load-core", Form::Int, "1", "core of the load, -1: any"),
+    Flag::new(
+        "awake",
+        Form::Bool,
+        "false",
+        "no processor sleeps meanwhile, so that tails are not those of waking up (needs root)",
+    ),
 ];
 
 /// `compare`
@@ -72,7 +78,7 @@ pub fn compare(parsed: &Given) -> Done {
     };
     let members = parsed.size("members").max(1);
     let place = Place { dir: dir(parsed), core: core(parsed, "server-core"), members, certs };
-    bind(parsed)?;
+    let _awake = bind(parsed)?;
     let mut json = json(parsed)?;
     let floors = if parsed.is("floors") { floors_of(&rows, &place, parsed, &mut json)? } else { Floors::default() };
     let measure = Measure {
@@ -92,7 +98,7 @@ pub fn floors(parsed: &Given) -> Done {
     let clients =
         parsed.list("floor-clients").iter().map(|text| text.parse().map_err(|_| format!("not a number: {text}")));
     let clients = clients.collect::<Result<Vec<usize>, _>>()?;
-    bind(parsed)?;
+    let _awake = bind(parsed)?;
     let floors = floors::measure(&clients, true, &dir(parsed), core(parsed, "server-core"), parsed.duration("run"))?;
     print!("{}", floors.table());
     write_floors(&floors, &mut json(parsed)?)
@@ -137,13 +143,11 @@ fn core(parsed: &Given, name: &str) -> Option<usize> {
     usize::try_from(parsed.int(name)).ok()
 }
 
-/// The load's core, and as many open files as there may be.
-fn bind(parsed: &Given) -> Done {
+/// The load's core, and as many open files as there may be; answers what keeps processors awake.
+fn bind(parsed: &Given) -> Result<Option<File>, Problem> {
     affinity::raise_file_limit();
-    match core(parsed, "load-core") {
-        Some(core) => Ok(affinity::pin(core)?),
-        None => Ok(()),
-    }
+    core(parsed, "load-core").map(affinity::pin).transpose()?;
+    Ok(parsed.is("awake").then(affinity::keep_awake).transpose()?)
 }
 
 fn json(parsed: &Given) -> Result<Option<File>, Problem> {

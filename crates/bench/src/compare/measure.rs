@@ -83,7 +83,7 @@ impl Figures {
     fn rate_and_times(&mut self, samples: &Samples, elapsed: Duration) {
         let distribution = samples.distribution();
         self.push(RATE, distribution.len() as f64 / elapsed.as_secs_f64().max(f64::MIN_POSITIVE));
-        for (name, percentile) in [("p50 ms", 50.0), (P99, 99.0), ("p99.9 ms", 99.9)] {
+        for (name, percentile) in [("p50 ms", 50.0), ("p90 ms", 90.0), (P99, 99.0), ("p99.9 ms", 99.9)] {
             self.push(name, distribution.percentile(percentile) * 1e3);
         }
         self.note_errors(samples);
@@ -112,6 +112,9 @@ impl Figures {
         }
         let p99 = |samples: &Samples| samples.distribution().percentile(99.0);
         self.push(name, p99(one) / p99(calm));
+        for (name, percentile) in [("before: p50 ms", 50.0), ("before: p90 ms", 90.0), ("before: p99 ms", 99.0)] {
+            self.push(name, calm.distribution().percentile(percentile) * 1e3);
+        }
     }
 
     fn cost(&mut self, servers: &Option<[Usage; 2]>, own: Duration, operations: u64) {

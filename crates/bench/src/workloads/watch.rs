@@ -37,6 +37,8 @@ const LOOK: Duration = Duration::from_millis(100);
 pub const REOPEN: Duration = Duration::from_millis(100);
 /// Bytes of a put's number in its value.
 const NUMBER: usize = 8;
+/// Puts that the watchers' thread remembers: those of a few reads of history.
+const KNOWN: usize = 4096;
 
 /// From when an event's time counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -131,6 +133,8 @@ struct Listener {
     creation: RefCell<Samples>,
     events: RefCell<Samples>,
     last_event: Cell<Option<Instant>>,
+    /// Puts that were looked up lately, each at the place of its number: many watchers are told of the same.
+    known: RefCell<Vec<Option<(u64, Sent)>>>,
 }
 
 /// What the watchers came to.
@@ -406,6 +410,7 @@ impl Listener {
             creation: RefCell::new(Samples::new(plan.sample)),
             events: RefCell::new(Samples::new(plan.sample)),
             last_event: Cell::new(None),
+            known: RefCell::new(vec![None; KNOWN]),
         }
     }
 
@@ -511,8 +516,7 @@ impl Listener {
         watcher.last_revision = pair.mod_revision;
         watcher.seen += 1;
         let number = pair.value.first_chunk::<NUMBER>().map(|bytes| u64::from_le_bytes(*bytes));
-        // Not for long: the next put waits for it.
-        let sent = number.and_then(|number| self.board.ledger().owed(number, watcher.key));
+        let sent = number.and_then(|number| self.sent(number, watcher.key));
         let sent = sent.ok_or_else(|| Failure::Wrong("an event of no put".to_owned()))?;
         let from = match self.origin {
             Origin::Sent => sent.from,
@@ -520,6 +524,16 @@ impl Listener {
         };
         self.events.borrow_mut().add(now.saturating_duration_since(from));
         Ok(())
+    }
+
+    /// The put of an event. The ledger is asked seldom: the next put waits for its lock, and this thread may be a long time away.
+    fn sent(&self, number: u64, key: usize) -> Option<Sent> {
+        let place = &mut self.known.borrow_mut()[number as usize % KNOWN];
+        let will_do = |sent: &Sent| self.origin == Origin::Sent || sent.answered.is_some();
+        if place.is_none_or(|(known, sent)| known != number || !will_do(&sent)) {
+            *place = self.board.ledger().owed(number, key).map(|sent| (number, sent));
+        }
+        place.map(|(_, sent)| sent)
     }
 }
 
