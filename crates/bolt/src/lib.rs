@@ -32,7 +32,7 @@ pub use image::Image;
 pub use node::Fill;
 pub use rev::RangeRev;
 pub use tx::WriteTx;
-pub use view::{Range, View};
+pub use view::{Passing, Range, View};
 
 /// What long work calls after each small step, with the bytes that it went through: it may wait, to let others go first.
 pub type Pace<'a> = &'a dyn Fn(usize);

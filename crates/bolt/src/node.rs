@@ -167,7 +167,7 @@ impl Node {
     }
 
     /// Merges children that became small and drops empty ones, from the leaves up.
-    pub fn rebalance(&mut self, pages: &mut Pages) -> Result<(), Error> {
+    pub fn rebalance(&mut self, pages: &mut Pages, pace: Pace<'_>) -> Result<(), Error> {
         let Kind::Branch(children) = &mut self.kind else { return Ok(()) };
         if !self.unbalanced {
             return Ok(());
@@ -175,10 +175,10 @@ impl Node {
         // All children first: a merge takes a neighbour's children over without another look at them.
         for (_, child) in children.iter_mut() {
             if let Child::Node(node) = child {
-                node.rebalance(pages)?;
+                node.rebalance(pages, pace)?;
             }
         }
-        merge_small(children, pages)
+        merge_small(children, pages, pace)
     }
 
     fn append(&mut self, other: Node) -> Result<(), Error> {
@@ -278,9 +278,10 @@ impl Node {
     }
 }
 
-fn merge_small(children: &mut Vec<(Bytes, Child)>, pages: &mut Pages) -> Result<(), Error> {
+fn merge_small(children: &mut Vec<(Bytes, Child)>, pages: &mut Pages, pace: Pace<'_>) -> Result<(), Error> {
     let mut at = 0;
     while at < children.len() {
+        pace(pages.page_size() / 4);
         match &children[at].1 {
             Child::Node(node) if node.len() == 0 => {
                 children.remove(at);

@@ -186,13 +186,15 @@ impl Page {
     }
 
     fn check_elements(&self) -> Result<(), Error> {
+        let mut before = None;
         for i in 0..self.count {
             let at = HEADER + i * ELEMENT;
             let (start, klen, vlen) = self.extent(i);
             if start + klen + vlen > self.bytes.len() {
                 return Err(Error::corrupt(self.id, at, format!("element {i} points outside the page")));
             }
-            if i > 0 && self.key_slice(i - 1) >= self.key_slice(i) {
+            let key = &self.bytes[start..start + klen];
+            if before.replace(key).is_some_and(|before| before >= key) {
                 return Err(Error::corrupt(self.id, at, format!("key {i} is not above the one before")));
             }
         }

@@ -428,7 +428,7 @@ fn find(root: &mut Node, pages: &mut Pages, key: &[u8]) -> Result<Option<Bytes>,
 
 /// Merges, splits and writes until one root is left: a page, or a node that fits one page and is not yet written.
 fn spill_tree(mut node: Node, pages: &mut Pages, fill: Fill, pace: Pace<'_>) -> Result<Child, Error> {
-    node.rebalance(pages)?;
+    node.rebalance(pages, pace)?;
     loop {
         match &mut node.kind {
             Kind::Branch(children) if children.is_empty() => return Ok(Child::Node(Box::new(Node::empty()))),

@@ -43,7 +43,7 @@ impl std::fmt::Debug for View {
     }
 }
 
-/// How pages are brought: [`View::page`] or [`View::page_at_once`].
+/// How pages are brought: [`View::page`], [`View::page_at_once`] or [`View::page_in_passing`].
 type Fetch = fn(&View, u64) -> Result<Arc<Page>, Error>;
 
 /// Where a bucket's tree begins.
@@ -125,13 +125,19 @@ impl View {
 
     /// The element of the bucket with exactly this key: value and flags. `fetch` brings pages.
     fn find(&self, root: &Root, key: &[u8], fetch: Fetch) -> Result<Option<(Bytes, u32)>, Error> {
+        let leaf = self.leaf(root, key, fetch)?;
+        Ok(leaf.search(key).ok().map(|i| (leaf.value(i), leaf.flags(i))))
+    }
+
+    /// The leaf that has the key, if any has.
+    fn leaf(&self, root: &Root, key: &[u8], fetch: Fetch) -> Result<Arc<Page>, Error> {
         let mut page = match root {
             Root::Page(id) => fetch(self, *id)?,
             Root::Inline(page) => page.clone(),
         };
         for _ in 0..DEPTH_MAX {
             if page.is_leaf() {
-                return Ok(page.search(key).ok().map(|i| (page.value(i), page.flags(i))));
+                return Ok(page);
             }
             page = fetch(self, page.child(page.child_index(key)))?;
         }
@@ -181,6 +187,11 @@ impl View {
             Some(root) => Ok(self.find(root, key, View::page_at_once)?.map(|(value, _)| value)),
             None => Ok(None),
         }
+    }
+
+    /// [`View::get`] for who asks for many keys of a bucket, neighbours one after the other, and does not come back.
+    pub fn passing(&self, bucket: &[u8]) -> Result<Passing<'_>, Error> {
+        Ok(Passing { view: self, root: self.bucket(bucket)?, leaf: None })
     }
 
     /// The bucket's pairs between the bounds, ascending; nothing when the bucket is absent.
@@ -237,6 +248,27 @@ impl View {
     /// Fills `buf` with the file's bytes at `offset`, whatever they are.
     pub(crate) fn read_raw(&self, buf: &mut [u8], offset: u64) -> Result<(), Error> {
         self.0.db.file.read_exact_at(buf, offset).map_err(Error::io("read a page"))
+    }
+}
+
+/// See [`View::passing`]. Its leaves stay out of the cache.
+#[derive(Debug)]
+pub struct Passing<'a> {
+    view: &'a View,
+    root: Option<&'a Root>,
+    /// That of the last key.
+    leaf: Option<Arc<Page>>,
+}
+
+impl Passing<'_> {
+    /// The key's value; `None` when bucket or key is absent.
+    pub fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        let Some(root) = self.root else { return Ok(None) };
+        let value = |leaf: &Arc<Page>| leaf.search(key).ok().map(|i| leaf.value(i));
+        if let Some(value) = self.leaf.as_ref().and_then(value) {
+            return Ok(Some(value));
+        }
+        Ok(value(self.leaf.insert(self.view.leaf(root, key, View::page_in_passing)?)))
     }
 }
 

@@ -62,7 +62,12 @@ fn content(view: &View) -> Map {
     names
         .into_iter()
         .map(|name| {
-            let pairs = view.range(&name, Bound::Unbounded, Bound::Unbounded).unwrap().map(Result::unwrap).collect();
+            let pairs: BTreeMap<_, _> =
+                view.range(&name, Bound::Unbounded, Bound::Unbounded).unwrap().map(Result::unwrap).collect();
+            let mut passing = view.passing(&name).unwrap();
+            for key in pairs.keys().step_by(3).flat_map(|key| [key.to_vec(), [key, &b"\0"[..]].concat()]) {
+                assert_eq!(passing.get(&key).unwrap().as_ref(), pairs.get(&key[..]));
+            }
             (name, pairs)
         })
         .collect()

@@ -1,7 +1,7 @@
 //! Answers on the wire: messages with their prefix, one of them or a stream, then the trailers that tell how the call
 //! ended. Calls that are refused have only headers.
 
-use crate::courtesy::{self, Courtesy};
+use crate::courtesy::Courtesy;
 use crate::ends::{End, Open};
 use crate::messages::PREFIX;
 use crate::metrics::calls::Counted;
@@ -10,10 +10,10 @@ use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
 use http_body::{Frame, SizeHint};
 use prost::Message;
-use server::Encoded;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
+use store::EncodedRange;
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
@@ -22,6 +22,8 @@ pub(crate) const TOGETHER: usize = 32 << 10;
 
 /// Bytes that are handed to the connection at once: other calls of the thread get their turn in between.
 const PIECE: usize = 64 << 10;
+/// Bytes of a unary answer above which it gives way to calls: more than the largest value has, unless the operator allows larger ones.
+const LONG: usize = 2 << 20;
 /// Bytes of a message at most: grpc-go's clients and servers take no more.
 const MESSAGE_MAX: usize = i32::MAX as usize;
 
@@ -152,7 +154,9 @@ pub(crate) enum Body {
 
 /// A long message on its way.
 pub(crate) struct Pieces {
-    pieces: std::vec::IntoIter<Bytes>,
+    pieces: Box<dyn Iterator<Item = Bytes> + Send>,
+    /// Of all of them.
+    bytes: usize,
     /// Its call.
     open: Option<Open>,
     courtesy: Option<Courtesy>,
@@ -190,10 +194,9 @@ impl Body {
         Body::Message(Some(framed))
     }
 
-    fn in_pieces(pieces: Vec<Bytes>) -> Body {
-        let is_long = pieces.iter().map(Bytes::len).sum::<usize>() > courtesy::LONG;
-        let courtesy = is_long.then(|| Courtesy::new(courtesy::processors_are_short()));
-        Body::Pieces(Box::new(Pieces { pieces: pieces.into_iter(), open: None, courtesy }))
+    fn in_pieces(pieces: impl Iterator<Item = Bytes> + Send + 'static, bytes: usize) -> Body {
+        let courtesy = (bytes > LONG).then(Courtesy::default);
+        Body::Pieces(Box::new(Pieces { pieces: Box::new(pieces), bytes, open: None, courtesy }))
     }
 
     /// Splits a long answer, and has its call last until the client has taken it.
@@ -201,9 +204,9 @@ impl Body {
         if let Body::Message(Some(framed)) = self
             && framed.len() > PIECE
         {
-            let pieces: Vec<Bytes> =
-                (0..framed.len()).step_by(PIECE).map(|at| framed.slice(at..framed.len().min(at + PIECE))).collect();
-            *self = Body::in_pieces(pieces);
+            let (bytes, framed) = (framed.len(), std::mem::take(framed));
+            let pieces = (0..bytes).step_by(PIECE).map(move |at| framed.slice(at..bytes.min(at + PIECE)));
+            *self = Body::in_pieces(pieces, bytes);
         }
         if let Body::Pieces(long) = self {
             long.open = open.take();
@@ -214,25 +217,24 @@ impl Body {
     pub fn message_bytes(&self) -> u64 {
         let framed = match self {
             Body::Message(Some(framed)) => framed.len(),
-            Body::Pieces(long) => long.pieces.as_slice().iter().map(Bytes::len).sum(),
+            Body::Pieces(long) => long.bytes,
             Body::Empty | Body::Text(_) | Body::Message(None) | Body::Stream(_) => 0,
         };
         framed.saturating_sub(PREFIX) as u64
     }
 
     /// The same of a message that is encoded already.
-    pub fn of_encoded(message: Encoded, gzip: bool) -> Result<Body, Status> {
+    pub fn of_encoded(message: EncodedRange, gzip: bool) -> Result<Body, Status> {
         if gzip {
             let mut out = Vec::new();
-            append_packed(&mut out, &message.to_vec())?;
+            append_packed(&mut out, &message.into_vec())?;
             return Ok(Body::Message(Some(out.into())));
         }
         let mut prefix = Vec::with_capacity(PREFIX);
         prefix.put_u8(0);
-        prefix.put_u32(sendable(message.len())?);
-        let mut pieces = message.into_pieces();
-        pieces.insert(0, prefix.into());
-        Ok(Body::in_pieces(pieces))
+        prefix.put_u32(sendable(message.bytes_left())?);
+        let bytes = PREFIX + message.bytes_left();
+        Ok(Body::in_pieces(std::iter::once(prefix.into()).chain(message), bytes))
     }
 }
 
@@ -295,6 +297,8 @@ pub(crate) struct Streamed<S, T> {
     usual: usize,
     /// What is being handed to the connection.
     sending: Bytes,
+    /// Of what takes several pieces: a watcher that catches up and a RangeStream have one such message after the other.
+    courtesy: Courtesy,
     /// Whether an answer is on its way.
     soon: fn(&S) -> bool,
     gzip: bool,
@@ -343,6 +347,7 @@ where
             data: Vec::new(),
             usual: 0,
             sending: Bytes::new(),
+            courtesy: Courtesy::default(),
             soon,
             gzip,
             end,
@@ -407,7 +412,9 @@ where
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
-        if self.sending.is_empty() && self.data.is_empty() && self.advance(cx).is_err() {
+        if !self.sending.is_empty() {
+            ready!(self.courtesy.poll_turn(cx));
+        } else if self.data.is_empty() && self.advance(cx).is_err() {
             return Poll::Pending;
         }
         if !self.data.is_empty() {

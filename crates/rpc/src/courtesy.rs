@@ -1,67 +1,170 @@
 //! Long answers give way to calls.
 //!
-//! A socket that takes all keeps a network thread at one answer for as long as that is: 30 ms for a list of 100,000 keys. So a long
-//! answer is sent in stretches, and between them the thread's other sockets are looked at. That does not let the core's thread in, where
-//! both want one processor: there it naps instead, while calls come to this thread. Naps cost the answer dearly, since timers count
-//! milliseconds, and only a few pieces go between two.
+//! A socket that takes all keeps a network thread at one answer for as long as that is: 30 ms for a list of 100,000 keys. So the long
+//! answers of a thread take turns, a piece each, and between two pieces the thread looks at its other sockets. That does not let the
+//! core's thread in, where both want one processor: there the answers nap, while calls come to this thread.
 
+use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 use std::cell::Cell;
+use std::io;
 use std::pin::Pin;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// Bytes of an answer above which it gives way: more than the largest value has, unless the operator allows larger ones.
-pub(crate) const LONG: usize = 2 << 20;
-/// Sending in one go: how long a call may wait for it.
-const STRETCH: Duration = Duration::from_micros(100);
-/// Calls are about for so long after one came.
-const ABOUT: Duration = Duration::from_millis(5);
+/// What sending a piece of 64 KiB takes, about.
+const PIECE: Duration = Duration::from_micros(50);
+/// Long answers may send for this part of the time that others have taken: they have a fifth of a thread that is never idle.
+const WAITED_PER_SENT: u32 = 4;
+/// … but no longer in one go.
+const OWED_MAX: Duration = Duration::from_millis(2);
+/// The nap of an answer that is alone, some 250 MB a second. Of several it is so much shorter: they are what the thread is there for.
+const NAP: Duration = Duration::from_micros(200);
 
 thread_local! {
-    static LAST_CALL: Cell<Option<Instant>> = const { Cell::new(None) };
+    /// Who waits for the lock is served in order.
+    static TURNS: Arc<Mutex<Turns>> = Arc::default();
+    /// A call has come since the last pause began.
+    static CALLED: Cell<bool> = const { Cell::new(false) };
 }
 
 /// A call has come to this thread.
-pub(crate) fn note_call(at: Instant) {
-    LAST_CALL.set(Some(at));
+pub(crate) fn note_call() {
+    CALLED.set(true);
 }
 
 /// Whether a network thread has to share its processor with the core's, as a rule.
-pub(crate) fn processors_are_short() -> bool {
+fn processors_are_short() -> bool {
     static SHORT: LazyLock<bool> = LazyLock::new(|| std::thread::available_parallelism().is_ok_and(|n| n.get() <= 2));
     *SHORT
 }
 
-/// One long answer's.
-pub(crate) struct Courtesy {
-    naps: bool,
-    /// When the stretch began.
-    since: Option<Instant>,
-    pause: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
-}
+/// One long answer's place in the line.
+#[derive(Default)]
+pub(crate) struct Courtesy(Option<JoinHandle<()>>);
 
 impl Courtesy {
-    /// One that `naps` between stretches, or only yields.
-    pub fn new(naps: bool) -> Courtesy {
-        Courtesy { naps, since: None, pause: None }
-    }
-
     /// Until the next piece may go.
     pub fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        let now = Instant::now();
-        if self.pause.is_none() && now - *self.since.get_or_insert(now) >= STRETCH {
-            self.pause = Some(match self.naps && LAST_CALL.get().is_some_and(|last| now - last < ABOUT) {
-                // Timers round it up to their next millisecond.
-                true => Box::pin(tokio::time::sleep(STRETCH)),
-                false => Box::pin(tokio::task::yield_now()),
+        // A task: an answer is not polled while its client takes nothing, and must not hold the others up then.
+        let turn = self.0.get_or_insert_with(|| tokio::spawn(turn(TURNS.with(Arc::clone))));
+        // It ends otherwise only with its runtime, and so does the answer.
+        drop(ready!(Pin::new(turn).poll(cx)));
+        self.0 = None;
+        Poll::Ready(())
+    }
+}
+
+async fn turn(line: Arc<Mutex<Turns>>) {
+    let mut turns = line.lock().await;
+    if !turns.is_pause_due() {
+        return;
+    }
+    let answers = u32::try_from(Arc::strong_count(&line) - 1).unwrap_or(u32::MAX);
+    let (begun, nap) = (Instant::now(), turns.nap(CALLED.take() && processors_are_short(), answers));
+    // Without a descriptor to spare there is no nap.
+    if nap.is_zero() || sleep(nap).await.is_err() {
+        tokio::task::yield_now().await;
+    }
+    turns.waited(begun.elapsed().saturating_sub(nap));
+}
+
+/// What the long answers of a thread have in common.
+#[derive(Debug, Default)]
+struct Turns {
+    /// Sending that they may do without a pause, for having given way.
+    owed: Duration,
+    /// Calls had come before the last pause: the core may still be at work for them.
+    was_called: bool,
+}
+
+impl Turns {
+    /// Counts a piece.
+    fn is_pause_due(&mut self) -> bool {
+        self.owed = self.owed.saturating_sub(PIECE);
+        self.owed.is_zero()
+    }
+
+    /// Of so many `answers`; zero where it would cost as much as it is long.
+    fn nap(&mut self, is_called: bool, answers: u32) -> Duration {
+        let calls_are_about = std::mem::replace(&mut self.was_called, is_called) || is_called;
+        Some(NAP / answers.max(1)).filter(|nap| calls_are_about && *nap >= PIECE).unwrap_or_default()
+    }
+
+    /// A pause took so much longer than it was meant to.
+    fn waited(&mut self, time: Duration) {
+        self.owed = (time / WAITED_PER_SENT).min(OWED_MAX);
+    }
+}
+
+/// tokio's own timers count milliseconds.
+async fn sleep(time: Duration) -> io::Result<()> {
+    let timer = rustix::time::timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
+    let once = Itimerspec { it_interval: Timespec::default(), it_value: time.try_into().map_err(io::Error::other)? };
+    rustix::time::timerfd_settime(&timer, TimerfdTimerFlags::empty(), &once)?;
+    #[expect(deprecated, reason = "its replacement is unsafe; an OwnedFd stays open as long as it is owned here")]
+    let timer = AsyncFd::with_interest(timer, Interest::READABLE)?;
+    timer.readable().await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::future::poll_fn;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    #[test]
+    fn answers_nap_while_calls_come_and_the_less_the_more_they_are() {
+        let mut turns = Turns::default();
+        let naps = [(false, 1), (true, 1), (false, 1), (false, 1), (true, 2), (true, 20)];
+        let naps = naps.map(|(is_called, answers)| turns.nap(is_called, answers).as_micros());
+        assert_eq!(naps, [0, 200, 200, 0, 100, 0]);
+    }
+
+    #[test]
+    fn a_thread_that_is_never_idle_still_sends_long_answers() {
+        for (waited_us, pieces) in [(0, 1), (200, 1), (1000, 5), (1_000_000, 40)] {
+            let mut turns = Turns::default();
+            turns.waited(Duration::from_micros(waited_us));
+            assert_eq!((1..).find(|_| turns.is_pause_due()), Some(pieces), "after {waited_us} µs");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_piece_of_all_answers_goes_between_two_rounds_of_other_tasks() {
+        const ANSWERS: usize = 5;
+        const PIECES: usize = 10;
+        let sent = Arc::new(AtomicUsize::new(0));
+        // Its client takes nothing.
+        let mut stalled = Courtesy::default();
+        assert!(poll_fn(|cx| Poll::Ready(stalled.poll_turn(cx))).await.is_pending());
+        for _ in 0..ANSWERS {
+            let (sent, mut courtesy) = (sent.clone(), Courtesy::default());
+            tokio::spawn(async move {
+                for _ in 0..PIECES {
+                    poll_fn(|cx| courtesy.poll_turn(cx)).await;
+                    sent.fetch_add(1, Ordering::Relaxed);
+                }
             });
         }
-        if let Some(pause) = &mut self.pause {
-            ready!(pause.as_mut().poll(cx));
-            (self.since, self.pause) = (Some(now), None);
+        let mut before = 0;
+        for _ in 0..10 * ANSWERS * PIECES {
+            tokio::task::yield_now().await;
+            let now = sent.load(Ordering::Relaxed);
+            assert!(now - std::mem::replace(&mut before, now) <= 1, "several pieces in one round");
         }
-        Poll::Ready(())
+        assert_eq!(before, ANSWERS * PIECES);
+    }
+
+    #[tokio::test]
+    async fn a_nap_lasts() {
+        let begun = Instant::now();
+        sleep(NAP).await.unwrap();
+        assert!(begun.elapsed() >= NAP);
     }
 }

@@ -184,9 +184,7 @@ fn begin<M: Member>(
     let leader = (method.endless && wants_leader && method.kind.is_stream())
         .then(|| (port.services.0.leader_known(), port.limits.leaderless()));
     let end = End::new(limit, stop, leader);
-    if let Some(counted) = &counted {
-        crate::courtesy::note_call(counted.begun.into());
-    }
+    crate::courtesy::note_call();
     let meter = counted.as_ref().map(Counted::meter);
     let messages = Messages::new(body, port.limits.max_message(), gzip).counted_by(meter);
     if let Kind::Both(stream) = &method.kind {

@@ -34,7 +34,7 @@ impl<M: Member> Services<M> {
     pub async fn ask(&self, caller: Caller, request: Request) -> Result<Response, api::Error> {
         match self.0.call(caller, request).await.unwrap_or(Err(api::Error::Stopped))? {
             Response::LargeRange(encoded) => {
-                let range = pb::RangeResponse::decode(encoded.to_vec().as_slice());
+                let range = pb::RangeResponse::decode(encoded.into_vec().as_slice());
                 range.map(Response::Range).map_err(|e| api::Error::Other(e.to_string().into()))
             }
             response => Ok(response),

@@ -66,7 +66,7 @@ impl Remembered {
     pub fn answer(&mut self, answer: &Result<Response, api::Error>) {
         self.answered = match answer {
             Ok(Response::Range(r)) => Answered(r.count),
-            Ok(Response::LargeRange(_)) => Answered(UNKNOWN),
+            Ok(Response::LargeRange(r)) => Answered(r.without_pairs().count),
             Ok(Response::Put(_)) => Answered(0),
             Ok(Response::DeleteRange(r)) => Answered(r.deleted),
             Ok(Response::Txn(r)) => Answered::chosen(r.succeeded),

@@ -31,5 +31,5 @@ pub use ids::IdGenerator;
 pub use layout::Layout;
 pub use log_writer::{LogTask, LogWriter, Logged};
 pub use member::{Member, Output};
-pub use request::{Encoded, Request, Response};
+pub use request::{Request, Response};
 pub use tokens::{TokenChange, Tokens, index as token_index};

@@ -2,7 +2,7 @@
 
 use crate::{Request, Response};
 use api::pb::etcdserverpb as pb;
-use store::{Applied, Error, Pace, Patience};
+use store::{Applied, Error, Pace, Patience, Ranged};
 
 /// Runs a read at the pace of others, and for as long as somebody waits. `Error::Fatal` means that the page store failed: the member
 /// must stop.
@@ -25,6 +25,18 @@ pub fn run(applied: &Applied, request: Request, patience: Patience<'_>) -> Resul
         })),
         other => Err(Error::Fatal(format!("not a read: {other:?}"))),
     }
+}
+
+/// As [`run`], but a large range comes encoded: for a list of everything that takes tens of milliseconds.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_for_the_wire(applied: &Applied, request: Request, patience: Patience<'_>) -> Result<Response, Error> {
+    let Request::Range(r) = request else { return run(applied, request, patience) };
+    Ok(match applied.range_for_the_wire(&r, patience)? {
+        Ranged::Small(range) => Response::Range(range),
+        Ranged::Large(range) => Response::LargeRange(range),
+    })
 }
 
 /// Runs a read that takes microseconds and no waiting for the device; `None`: this one belongs to a reader. For threads that have

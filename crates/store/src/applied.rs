@@ -1,7 +1,8 @@
 //! What apply publishes: one immutable state that any thread may read for as long as it likes.
 
 use crate::backend::{AtOnce, Backend, NotAtOnce, Patience, Records, Unhurried};
-use crate::index::{Item, KeyIndex, Span};
+use crate::encoded::{Encoder, Ranged};
+use crate::index::{Item, KeyIndex, Rev, Span};
 use crate::members::{Downgrade, Member};
 use crate::tree::{Strings, Tree, Weigh};
 use crate::{Change, Error, Event, History, Prev};
@@ -10,6 +11,7 @@ use api::pb::mvccpb::KeyValue;
 use api::raft::ConfState;
 use bolt::Pace;
 use bytes::Bytes;
+use pb::range_request::SortTarget;
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -49,6 +51,9 @@ impl Lease {
 const QUICK_KEYS: usize = 16;
 /// Compares and ranges of either branch that a quick txn may have.
 const QUICK_OPS: usize = 4;
+
+/// Keys from which on a range is a list: its records go to the wire as they are, and its pages not into the cache.
+const LIST_KEYS: usize = 256;
 
 /// Keys, dead ones too, that are looked at to learn whether a range is quick.
 const QUICK_LOOK: usize = 64;
@@ -155,6 +160,30 @@ impl Applied {
         let mut response = self.range_from(&self.unhurried(patience), r)?;
         response.header = Some(self.header());
         Ok(response)
+    }
+
+    /// The same, encoded if it is large.
+    pub fn range_for_the_wire(&self, r: &pb::RangeRequest, patience: Patience<'_>) -> Result<Ranged, Error> {
+        let (records, at) = (self.unhurried(patience), self.readable(r.revision)?);
+        let (mut part, found) = find(&self.keys, &records, r, at);
+        part.response.header = Some(self.header());
+        part.count_all(&self.keys, r, at, at >= self.revision);
+        if found.len() < LIST_KEYS || r.keys_only || sorts_by_value(r) {
+            fill(&mut part.response, &records, r, found)?;
+            return Ok(Ranged::of(part.response, &|bytes| records.pace(bytes)));
+        }
+        let mut encoder = Encoder::new(part.response, found.len());
+        let mut passing = self.backend.passing()?;
+        for (rev, place) in as_written(&records, found) {
+            let record = passing.put_record(rev)?.ok_or_else(|| not_stored(rev))?;
+            // What can't be read is not handed on.
+            decode_kv(&record)?;
+            encoder.pair(place, record.len(), |block| block.extend_from_slice(&record));
+            if !patience(record.len()) {
+                return Err(api::Error::Canceled.into());
+            }
+        }
+        Ok(Ranged::Large(encoder.finish()))
     }
 
     fn unhurried<'a>(&'a self, patience: Patience<'a>) -> Unhurried<'a> {
@@ -306,7 +335,7 @@ impl Applied {
         let everything = Bytes::from_static(&[0]);
         let any_live = self.keys.live(Span { key: &everything, end: &everything }, at).next().is_some();
         let mut hasher = KvHasher::new(at, self.compact_revision);
-        let mut revisions = self.backend.revisions(crate::index::Rev::default())?;
+        let mut revisions = self.backend.revisions(Rev::default())?;
         while let Some((rev, tombstone, value)) = revisions.advance()? {
             if rev.main > at {
                 break;
@@ -329,7 +358,7 @@ impl Applied {
         for bucket in schema::BUCKETS {
             add(bucket.as_bytes());
             if bucket == schema::KEY {
-                let mut revisions = self.backend.revisions(crate::index::Rev::default())?;
+                let mut revisions = self.backend.revisions(Rev::default())?;
                 while let Some((rev, tombstone, value)) = revisions.advance()? {
                     add(&schema::revision_key(rev, tombstone));
                     add(&value);
@@ -377,31 +406,37 @@ fn steps<R: Records>(records: &R) -> impl FnMut() {
     }
 }
 
-/// Loads them in the order in which they were written, which is that of their pages: so each page is read once, and what comes
-/// from it shares it. In the order of keys a list of 100,000 small values would read, and hold, a page for each of them.
-fn load_all<R: Records>(records: &R, found: &[(&[u8], Item)]) -> Result<Vec<KeyValue>, R::Error> {
+/// Keys of a range, and what the index knows of each.
+type Found<'a> = Vec<(&'a [u8], Item)>;
+
+/// Revisions with their places, in the order in which they were written, which is that of their pages: so each page is read once. In
+/// the order of keys a list of 100,000 small values would read a page for each of them.
+fn as_written<R: Records>(records: &R, found: Found<'_>) -> Vec<(Rev, usize)> {
     let mut step = steps(records);
-    let mut order: Vec<(crate::index::Rev, usize)> =
-        found.iter().map(|(_, item)| item.rev).zip(0..).inspect(|_| step()).collect();
+    let mut order: Vec<_> = found.iter().map(|(_, item)| item.rev).zip(0..).inspect(|_| step()).collect();
+    drop(found);
     order.sort_unstable_by(|a, b| {
         step();
         a.cmp(b)
     });
+    order
+}
+
+fn load_all<R: Records>(records: &R, found: Found<'_>) -> Result<Vec<KeyValue>, R::Error> {
+    let mut step = steps(records);
     let mut kvs: Vec<KeyValue> = found.iter().map(|_| KeyValue::default()).inspect(|_| step()).collect();
-    for (rev, place) in order {
+    for (rev, place) in as_written(records, found) {
         kvs[place] = load_at(records, rev)?;
     }
     Ok(kvs)
 }
 
-pub(crate) fn load_at<R: Records>(records: &R, rev: crate::index::Rev) -> Result<KeyValue, R::Error> {
-    match records.put_record(rev)? {
-        Some(bytes) => Ok(decode_kv(&bytes)?),
-        None => {
-            let text = format!("revision {}_{} is in the index but not in the store", rev.main, rev.sub);
-            Err(Error::Fatal(text).into())
-        }
-    }
+pub(crate) fn load_at<R: Records>(records: &R, rev: Rev) -> Result<KeyValue, R::Error> {
+    Ok(decode_kv(&records.put_record(rev)?.ok_or_else(|| not_stored(rev))?)?)
+}
+
+fn not_stored(rev: Rev) -> Error {
+    Error::Fatal(format!("revision {}_{} is in the index but not in the store", rev.main, rev.sub))
 }
 
 /// HashKV's running sum and its rules.
@@ -418,7 +453,7 @@ impl KvHasher {
 
     pub fn add(
         &mut self,
-        rev: crate::index::Rev,
+        rev: Rev,
         tombstone: bool,
         value: &Bytes,
         filtering: bool,
@@ -448,11 +483,9 @@ pub(crate) fn range<R: Records>(
     at: i64,
     newest: bool,
 ) -> Result<pb::RangeResponse, R::Error> {
-    let Part { mut response, counted } = part(keys, records, r, at)?;
-    if !counted {
-        response.count = count(keys, r, at, newest);
-    }
-    Ok(response)
+    let mut part = part(keys, records, r, at)?;
+    part.count_all(keys, r, at, newest);
+    Ok(part.response)
 }
 
 /// Whether keys are asked for in the order in which they are found (Go: `IsDefaultOrdering`).
@@ -460,13 +493,12 @@ fn is_default_order(r: &pb::RangeRequest) -> bool {
     r.sort_order == 0 || r.sort_order == 1 && r.sort_target == 0
 }
 
-/// All keys of the range, whatever its limit. Below the newest revision each of them is looked at.
-fn count(keys: &KeyIndex, r: &pb::RangeRequest, at: i64, newest: bool) -> i64 {
-    let span = Span { key: &r.key, end: &r.range_end };
-    match newest {
-        true => keys.count(span) as i64,
-        false => keys.live(span, at).count() as i64,
-    }
+fn sorts_by_value(r: &pb::RangeRequest) -> bool {
+    r.sort_target() == SortTarget::Value
+}
+
+fn limit(r: &pb::RangeRequest) -> Option<usize> {
+    usize::try_from(r.limit).ok().filter(|limit| *limit > 0)
 }
 
 /// What a range answers.
@@ -476,14 +508,31 @@ struct Part {
     counted: bool,
 }
 
+impl Part {
+    /// Counts all keys of the range, whatever its limit. Below the newest revision each of them is looked at.
+    fn count_all(&mut self, keys: &KeyIndex, r: &pb::RangeRequest, at: i64, newest: bool) {
+        let span = Span { key: &r.key, end: &r.range_end };
+        if !self.counted {
+            self.response.count = if newest { keys.count(span) } else { keys.live(span, at).count() } as i64;
+        }
+    }
+}
+
 /// The range, counted only when it was gone through to its end.
 fn part<R: Records>(keys: &KeyIndex, records: &R, r: &pb::RangeRequest, at: i64) -> Result<Part, R::Error> {
+    let (mut part, found) = find(keys, records, r, at);
+    fill(&mut part.response, records, r, found)?;
+    Ok(part)
+}
+
+/// What the index says of a range. Its keys are in their order and cut to the limit, unless values decide that.
+fn find<'a, R: Records>(keys: &'a KeyIndex, records: &R, r: &'a pb::RangeRequest, at: i64) -> (Part, Found<'a>) {
     let span = Span { key: &r.key, end: &r.range_end };
     let mut response = pb::RangeResponse::default();
     if r.count_only {
-        return Ok(Part { response, counted: false });
+        return (Part { response, counted: false }, Vec::new());
     }
-    let limit = usize::try_from(r.limit).ok().filter(|l| *l > 0);
+    let limit = limit(r);
     let filters = [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
     let filtered = filters.iter().any(|f| *f != 0);
     // Without order and filters only the first limit + 1 keys take part, even in a sort by another target.
@@ -497,24 +546,15 @@ fn part<R: Records>(keys: &KeyIndex, records: &R, r: &pb::RangeRequest, at: i64)
             && inside(item.created, r.min_create_revision, r.max_create_revision)
     };
     let mut step = steps(records);
-    let mut found: Vec<(&[u8], Item)> = keys.live(span, at).take(fetch).inspect(|_| step()).collect();
+    let mut found: Found<'_> = keys.live(span, at).take(fetch).inspect(|_| step()).collect();
     let counted = found.len() < fetch;
     response.count = found.len() as i64;
     found.retain(|(_, item)| passes(item));
-    use pb::range_request::SortTarget;
-    let target = SortTarget::try_from(r.sort_target).unwrap_or(SortTarget::Key);
-    let descending = r.sort_order == 2;
-    if target == SortTarget::Value {
-        let mut kvs = load_all(records, &found)?;
-        kvs.sort_by(|a, b| if descending { b.value.cmp(&a.value) } else { a.value.cmp(&b.value) });
-        response.more = limit.is_some_and(|l| kvs.len() > l);
-        kvs.truncate(limit.unwrap_or(usize::MAX));
-        if r.keys_only {
-            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
-        }
-        response.kvs = kvs;
-        return Ok(Part { response, counted });
+    response.more = limit.is_some_and(|l| found.len() > l);
+    if sorts_by_value(r) {
+        return (Part { response, counted }, found);
     }
+    let (target, descending) = (r.sort_target(), r.sort_order == 2);
     let number = |item: &Item| match target {
         SortTarget::Version => item.version,
         SortTarget::Create => item.created,
@@ -527,11 +567,30 @@ fn part<R: Records>(keys: &KeyIndex, records: &R, r: &pb::RangeRequest, at: i64)
         (_, false) => found.sort_by_key(|(_, item)| number(item)),
         (_, true) => found.sort_by_key(|(_, item)| std::cmp::Reverse(number(item))),
     }
-    response.more = limit.is_some_and(|l| found.len() > l);
     found.truncate(limit.unwrap_or(usize::MAX));
+    (Part { response, counted }, found)
+}
+
+/// Gives a response the pairs of what was found.
+fn fill<R: Records>(
+    response: &mut pb::RangeResponse,
+    records: &R,
+    r: &pb::RangeRequest,
+    found: Found<'_>,
+) -> Result<(), R::Error> {
+    if sorts_by_value(r) {
+        let mut kvs = load_all(records, found)?;
+        kvs.sort_by(|a, b| if r.sort_order == 2 { b.value.cmp(&a.value) } else { a.value.cmp(&b.value) });
+        kvs.truncate(limit(r).unwrap_or(usize::MAX));
+        if r.keys_only {
+            kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
+        }
+        response.kvs = kvs;
+        return Ok(());
+    }
     if !r.keys_only {
-        response.kvs = load_all(records, &found)?;
-        return Ok(Part { response, counted });
+        response.kvs = load_all(records, found)?;
+        return Ok(());
     }
     let without_value = |(key, item): (&[u8], Item)| KeyValue {
         key: Bytes::copy_from_slice(key),
@@ -541,7 +600,7 @@ fn part<R: Records>(keys: &KeyIndex, records: &R, r: &pb::RangeRequest, at: i64)
         ..KeyValue::default()
     };
     response.kvs = found.into_iter().map(without_value).collect();
-    Ok(Part { response, counted })
+    Ok(())
 }
 
 /// A range inside a txn is checked before any write (semantics 5.8): a negative revision is as good as compacted.
@@ -647,21 +706,19 @@ impl RangeStream {
         let mut r = self.request.clone();
         r.limit = self.chunk.min(left);
         let at = self.applied.readable(r.revision)?;
-        let Part { mut response, counted } =
-            part(&self.applied.keys, &self.applied.unhurried(&|bytes| unconditional(pace, bytes)), &r, at)?;
-        let size = response.encoded_len();
-        self.sent += response.kvs.len() as i64;
-        let exhausted = !response.more || self.sent >= self.request.limit && self.request.limit > 0;
+        let mut part = part(&self.applied.keys, &self.applied.unhurried(&|bytes| unconditional(pace, bytes)), &r, at)?;
+        self.sent += part.response.kvs.len() as i64;
+        let exhausted = !part.response.more || self.sent >= self.request.limit && self.request.limit > 0;
         if exhausted {
             self.done = true;
-            response.header = Some(self.applied.header());
-            if !counted {
-                // Only here, as Go: counting with every chunk would go through the whole range as often.
-                response.count = count(&self.applied.keys, &r, at, at >= self.applied.revision);
-            }
-            response.count += self.sent - response.kvs.len() as i64;
-            return Ok(Some(response));
+            part.response.header = Some(self.applied.header());
+            // Only here, as Go: counting with every chunk would go through the whole range as often.
+            part.count_all(&self.applied.keys, &r, at, at >= self.applied.revision);
+            part.response.count += self.sent - part.response.kvs.len() as i64;
+            return Ok(Some(part.response));
         }
+        let mut response = part.response;
+        let size = response.encoded_len();
         if size < self.max / 2 {
             self.chunk *= 2;
         } else if size > self.max * 2 {
@@ -686,11 +743,18 @@ impl History for Applied {
         self.compact_revision
     }
 
-    fn changes(&self, from: i64, to: i64, max_revisions: usize, max_bytes: usize) -> Result<(Vec<Change>, i64), Error> {
+    fn changes(
+        &self,
+        from: i64,
+        to: i64,
+        max_revisions: usize,
+        max_bytes: usize,
+        pace: Pace<'_>,
+    ) -> Result<(Vec<Change>, i64), Error> {
         let mut changes: Vec<Change> = Vec::new();
         let mut events: Vec<Event> = Vec::new();
         let (mut main, mut bytes) = (0, 0);
-        let mut revisions = self.backend.revisions(crate::index::Rev { main: from, sub: 0 })?;
+        let mut revisions = self.backend.revisions(Rev { main: from, sub: 0 })?;
         let flush = |events: &mut Vec<Event>, changes: &mut Vec<Change>, main| {
             if !events.is_empty() {
                 changes.push(Change { revision: main, events: std::mem::take(events).into() });
@@ -709,6 +773,7 @@ impl History for Applied {
                 main = rev.main;
             }
             bytes += value.len();
+            pace(value.len());
             let mut kv = decode_kv(&value)?;
             kv.mod_revision = rev.main;
             let kv = Arc::new(kv);

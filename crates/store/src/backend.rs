@@ -199,7 +199,27 @@ impl Records for AtOnce<'_> {
     }
 }
 
+/// The records, for who asks for many in ascending order and does not come back.
+pub struct Passing<'a> {
+    backend: &'a Backend,
+    stored: bolt::Passing<'a>,
+}
+
+impl Passing<'_> {
+    /// As [`Records::put_record`].
+    pub fn put_record(&mut self, rev: Rev) -> Result<Option<Bytes>, Error> {
+        match self.backend.recent(rev) {
+            Some(record) => Ok(record.value.clone()),
+            None => Ok(self.stored.get(&revision_key(rev, false))?),
+        }
+    }
+}
+
 impl Backend {
+    pub fn passing(&self) -> Result<Passing<'_>, Error> {
+        Ok(Passing { backend: self, stored: self.view.passing(schema::KEY.as_bytes())? })
+    }
+
     /// A revision that the page store lacks.
     fn recent(&self, rev: Rev) -> Option<&Record> {
         [&self.active, &self.frozen].into_iter().find_map(|layer| layer.revs.get(&rev))

@@ -59,6 +59,7 @@ pub trait History: Send + Sync {
         to: i64,
         max_revisions: usize,
         max_bytes: usize,
+        pace: bolt::Pace<'_>,
     ) -> Result<(Vec<Change>, i64), crate::Error>;
     /// The key's value at `revision` (newest change at or below it); `None` when absent or compacted.
     fn value_at(&self, key: &[u8], revision: i64) -> Result<Option<Arc<KeyValue>>, crate::Error>;

@@ -4,6 +4,10 @@ use crate::key_history::History;
 use crate::tree::{Strings, Tree, Weigh};
 use api::pb::mvccpb::KeyValue;
 use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// Keys that a compaction looks at in the time in which it changes one: that copies a way through the tree.
+const LOOKS_PER_CHANGE: usize = 32;
 
 /// Main revision and the change's number inside it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -141,45 +145,59 @@ impl KeyIndex {
         to - self.0.weight_before(span.key)
     }
 
-    /// Compacts a piece of the index: looks at `max` keys and takes off `max` chunks of revisions, at most.
-    pub fn compact(&mut self, main: i64, from: &Bytes, max: usize) -> Compacted {
-        let mut found = self.look(main, from, max);
+    /// Compacts a piece of the index: looks at `max` keys, fewer where they change, and takes off `max` chunks of revisions, at
+    /// most. Adds to `kept` what those keys keep, and answers where to go on; `None` at the end.
+    pub fn compact(&mut self, main: i64, from: &Bytes, max: usize, kept: &mut Kept) -> Option<Bytes> {
+        let (mut old, mut next) = (Vec::new(), None);
+        for (n, (key, history)) in self.0.range_from(from).enumerate() {
+            if n + old.len() * LOOKS_PER_CHANGE >= max {
+                next = Some(Bytes::copy_from_slice(key));
+                break;
+            }
+            history.kept(main).into_iter().for_each(|rev| kept.insert(rev));
+            if history.has_old(main) {
+                old.push(Bytes::copy_from_slice(key));
+            }
+        }
         let mut budget = max;
-        for key in std::mem::take(&mut found.old) {
+        for key in old {
             if !self.0.update(&key, |slot| slot.as_mut().is_none_or(|h| h.compact(main, &mut budget))) {
-                return Compacted { next: Some(key), ..found };
+                return Some(key);
             }
             if self.get(&key).is_some_and(|h| h.is_gone(main)) {
                 self.0.remove(&key);
             }
         }
-        found
-    }
-
-    fn look(&self, main: i64, from: &Bytes, max: usize) -> Compacted {
-        let mut found = Compacted::default();
-        for (n, (key, history)) in self.0.range_from(from).enumerate() {
-            if n == max {
-                found.next = Some(Bytes::copy_from_slice(key));
-                break;
-            }
-            found.keeps |= history.keeps_one(main);
-            if history.has_old(main) {
-                found.old.push(Bytes::copy_from_slice(key));
-            }
-        }
-        found
+        next
     }
 }
 
-/// What a piece of the index's compaction found.
+/// Main revisions, at or below a compaction's, of which it keeps a record; a bit each. The records of all others go without
+/// a look into the index, which in the order of revisions is a cache miss at each level.
 #[derive(Debug, Default)]
-pub struct Compacted {
-    /// Where to go on; `None` at the end.
-    pub next: Option<Bytes>,
-    /// Some key keeps a revision at or below the compacted one: Go's set of what is kept is not empty.
-    pub keeps: bool,
-    old: Vec<Bytes>,
+pub struct Kept(BTreeMap<i64, u64>);
+
+impl Kept {
+    /// The word of a revision, and its bit there.
+    fn place(rev: Rev) -> (i64, u64) {
+        (rev.main.div_euclid(64), 1 << rev.main.rem_euclid(64))
+    }
+
+    fn insert(&mut self, rev: Rev) {
+        let (word, bit) = Kept::place(rev);
+        *self.0.entry(word).or_default() |= bit;
+    }
+
+    /// Whether this record is kept, or another of its transaction.
+    pub fn may_hold(&self, rev: Rev) -> bool {
+        let (word, bit) = Kept::place(rev);
+        self.0.get(&word).is_some_and(|bits| bits & bit != 0)
+    }
+
+    /// Go's set of what is kept is empty just then.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
 }
 
 fn extend(slot: &mut Option<History>, item: Item) {

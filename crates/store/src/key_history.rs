@@ -85,16 +85,15 @@ impl History {
         1 + chunked + older.map_or(0, |older| packed::items(&older.tail).count())
     }
 
-    /// Whether compaction at `main` leaves something at or below `main`: the newest there, unless it is a tombstone
-    /// older than `main`.
-    pub fn keeps_one(&self, main: i64) -> bool {
-        self.at(main).is_some_and(|i| survives(&i, main))
+    /// What compaction at `main` leaves at or below `main`: the newest there, unless it is a tombstone older than `main`.
+    pub fn kept(&self, main: i64) -> Option<Rev> {
+        self.at(main).filter(|i| survives(i, main)).map(|i| i.rev)
     }
 
     /// Whether compaction at `main` keeps `rev`. That one may be of an earlier life of the key, which is gone from here
     /// while its records wait to be deleted.
     pub fn keeps(&self, rev: Rev, main: i64) -> bool {
-        rev.main > main || self.at(main).is_some_and(|i| i.rev == rev && survives(&i, main))
+        rev.main > main || self.kept(main) == Some(rev)
     }
 
     /// Whether compaction at `main` has something to take off.
@@ -315,7 +314,7 @@ mod tests {
             let main = draw(rev.main as u64 + 2);
             let kept = naive(&list, main);
             assert_eq!(history.has_old(main), kept.len() < list.len());
-            assert_eq!(history.keeps_one(main), kept.iter().any(|i| i.rev.main <= main));
+            assert_eq!(history.kept(main), kept.iter().map(|i| i.rev).find(|rev| rev.main <= main));
             for i in &list {
                 assert_eq!(history.keeps(i.rev, main), kept.contains(i), "{i:?} at {main}");
             }

@@ -6,7 +6,7 @@
 use crate::applied::{Applied, KvHash, KvHasher, key_of};
 use crate::backend::{Backend, Layer, Record};
 use crate::counts::Counts;
-use crate::index::{Batch, Item, KeyIndex, Rev};
+use crate::index::{Batch, Item, Kept, KeyIndex, Rev};
 use crate::members::{ConfStateJson, Downgrade, Member};
 use crate::tree::{Strings, Tree};
 use crate::{Change, Error, Event, schema};
@@ -89,7 +89,8 @@ pub(crate) struct Compaction {
     phase: Phase,
     /// Only when the one before had finished when this one was asked for (semantics 6.6).
     hasher: Option<KvHasher>,
-    any_kept: bool,
+    /// Complete when the records begin.
+    kept: Kept,
 }
 
 #[derive(Debug)]
@@ -508,7 +509,8 @@ impl Store {
             return;
         }
         let hasher = previous.map(|previous| KvHasher::new(revision, previous));
-        self.compaction = Some(Compaction { revision, phase: Phase::Index(Bytes::new()), hasher, any_kept: false });
+        self.compaction =
+            Some(Compaction { revision, phase: Phase::Index(Bytes::new()), hasher, kept: Kept::default() });
     }
 
     /// Does a step of the compaction under way: at most `keys` keys or chunks of a key's revisions, or `records` records.
@@ -518,9 +520,8 @@ impl Store {
         let mut pause = false;
         match c.phase {
             Phase::Index(from) => {
-                let found = self.s.keys.compact(c.revision, &from, keys);
-                c.any_kept |= found.keeps;
-                c.phase = found.next.map_or(Phase::Records(Rev::default()), Phase::Index);
+                let next = self.s.keys.compact(c.revision, &from, keys, &mut c.kept);
+                c.phase = next.map_or(Phase::Records(Rev::default()), Phase::Index);
             }
             Phase::Records(from) => {
                 let seen = self.compact_records(&mut c, from, records)?;
@@ -557,9 +558,11 @@ impl Store {
             // Deleted by the compaction before, and no checkpoint has run yet: looked at, but no work for the disk.
             let Some((tombstone, value)) = record else { continue };
             seen.bytes += value.len();
-            let keep = self.s.keys.get(&key_of(&value)?).is_some_and(|h| h.keeps(rev, c.revision));
+            let is_kept = || key_of(&value).map(|key| self.s.keys.get(&key).is_some_and(|h| h.keeps(rev, c.revision)));
+            let keep = c.kept.may_hold(rev) && is_kept()?;
+            debug_assert_eq!(keep, is_kept()?, "the index keeps {rev:?}, and its record would go");
             if let Some(hasher) = &mut c.hasher {
-                hasher.add(rev, tombstone, &value, c.any_kept, || Ok(keep))?;
+                hasher.add(rev, tombstone, &value, !c.kept.is_empty(), || Ok(keep))?;
             }
             if !keep {
                 seen.deleted += 1;

@@ -72,7 +72,7 @@ fn a_key_that_comes_back_meanwhile_leaves_no_record_of_its_former_life() {
     world.store.compaction_step(1000, 1000).unwrap();
     world.put("k", "v").unwrap();
     while !world.store.compaction_step(1000, 1000).unwrap().done {}
-    let (changes, _) = world.publish().0.changes(1, 5, 10, 1000).unwrap();
+    let (changes, _) = world.publish().0.changes(1, 5, 10, 1000, &|_| ()).unwrap();
     assert_eq!(changes.iter().map(|c| c.revision).collect::<Vec<_>>(), [4, 5]);
 }
 
@@ -141,4 +141,16 @@ fn a_key_deleted_and_put_in_one_transaction_outlives_a_compaction_at_its_revisio
     let mut world = world.restart(Options::default());
     let range = pb::RangeRequest { key: "n3".into(), ..Default::default() };
     assert_eq!(world.publish().0.range(&range).unwrap().kvs[0].value, "fresh");
+}
+
+#[test]
+fn a_step_through_the_index_changes_far_fewer_keys_than_it_may_look_at() {
+    let steps_with = |versions: i64| {
+        let mut world = World::new(Options::default());
+        (0..640 * versions).for_each(|n| drop(world.put(&format!("k{}", n % 640), "v").unwrap()));
+        world.schedule(1 + 640 * versions).unwrap();
+        (1..).find(|_| world.store.compaction_step(660, usize::MAX).unwrap().done)
+    };
+    // One of them is the records'.
+    assert_eq!([1, 2].map(steps_with), [Some(1 + 1), Some(640 / 20 + 1)]);
 }

@@ -1,11 +1,12 @@
-//! Quick ranges: the same answer as any other range, or none.
+//! Quick ranges: the same answer as any other range, or none. Lists for the wire: the same bytes.
 
 mod world;
 
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use disk::Fault;
-use store::{Applied, Options};
+use prost::Message as _;
+use store::{Applied, Options, Ranged};
 use world::World;
 
 struct Rng(u64);
@@ -218,4 +219,47 @@ fn a_list_reads_its_records_as_they_were_written() {
     let is_awaited = |bytes| !is_record(bytes) || looked.replace(looked.get() + 1) < 10;
     let given_up = applied.unhurried_range(&all, &is_awaited);
     assert!(matches!(given_up, Err(store::Error::Refused(api::Error::Canceled))) && looked.get() == 11, "{given_up:?}");
+}
+
+/// Some thousand keys, whose records are in the page store and in memory, and in another order than theirs.
+fn many_keys() -> (World, Rng) {
+    let (mut world, mut rng) = history(Options::default());
+    for n in 0..3000 {
+        let key = format!("{:03}/{}", rng.below(300), rng.below(8));
+        let bytes = if n % 500 == 0 { 100_000 } else { rng.below(100) as usize };
+        world.put(&key, vec![n as u8; bytes]).unwrap();
+        if n == 2500 {
+            world.checkpoint();
+        }
+    }
+    (world, rng)
+}
+
+#[test]
+fn a_range_for_the_wire_is_what_a_range_would_be_encoded_as() {
+    let (mut world, mut rng) = many_keys();
+    let (applied, _) = world.publish();
+    let mut large = 0;
+    for n in 0..600 {
+        let r = rng.request();
+        let r = pb::RangeRequest { limit: r.limit * 20, revision: r.revision * 5 - n % 2, ..r };
+        let wire = applied.range_for_the_wire(&r, &|_| true).map(|ranged| match ranged {
+            Ranged::Small(range) => range.encode_to_vec(),
+            Ranged::Large(pieces) => {
+                large += 1;
+                pieces.collect::<Vec<_>>().concat()
+            }
+        });
+        let whole = applied.range(&r).map(|range| range.encode_to_vec());
+        assert!(wire.map_err(|e| e.to_string()) == whole.map_err(|e| e.to_string()), "{r:?}");
+    }
+    assert!(large > 50, "{large}");
+}
+
+#[test]
+fn a_list_that_nobody_waits_for_ends() {
+    let (applied, _) = many_keys().0.publish();
+    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+    let outcome = applied.range_for_the_wire(&all, &|_| false);
+    assert!(matches!(outcome, Err(store::Error::Refused(api::Error::Canceled))), "{outcome:?}");
 }

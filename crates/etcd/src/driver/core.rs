@@ -2,7 +2,7 @@
 //! ran goes through the next one together.
 
 use super::brake::{self, Brake};
-use super::courtesy::Courtesy;
+use super::courtesy::{Courtesy, Seen};
 use super::first_election::FirstElection;
 use super::forward::Forwarder;
 use super::log::Log;
@@ -71,6 +71,10 @@ pub struct Core {
     pub checkpointer: crossbeam_channel::Sender<Box<server::member::CheckpointJob>>,
     pub clock: Clock,
     pub meter: Meter,
+    /// Of calls, by a compaction.
+    pub seen: Seen,
+    /// After a step of a compaction, unless something comes: the network may want this processor.
+    pub nap: Duration,
     /// Writes that wait for the page store.
     pub brake: Brake<(Ticket, Who, Request)>,
     pub first_election: FirstElection,
@@ -255,20 +259,23 @@ impl Core {
     }
 
     fn step(&mut self, outputs: &mut Vec<Output<Ticket>>) -> Result<bool, Fatal> {
-        let wait = match self.peers.are_waiting() {
-            true => 0,
-            false => self.member.next_tick_ms().saturating_sub(self.clock.now_ms()),
+        let nap = std::mem::take(&mut self.nap);
+        let wait = match self.peers.are_waiting() || self.member.has_backlog() {
+            true => Duration::ZERO,
+            false => Duration::from_millis(self.member.next_tick_ms().saturating_sub(self.clock.now_ms())).max(nap),
         };
         // Only while it waits: a core that hangs on its disk must not seem to serve.
         self.shared.at_rest.store(self.member.is_alone_and_current(), Ordering::SeqCst);
-        let first = self.inbox.recv_timeout(Duration::from_millis(wait));
+        let first = self.inbox.recv_timeout(wait);
         self.shared.at_rest.store(false, Ordering::SeqCst);
         let first = match first {
             Ok(message) => Some(message),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return Ok(false),
         };
-        self.shared.calls.count();
+        if first.is_some() {
+            self.shared.calls.count();
+        }
         let now = self.clock.now_ms();
         self.look_at_the_page_store();
         let inputs: Vec<Input> = self.peers.take().take(BATCH_MAX).collect();
@@ -300,7 +307,9 @@ impl Core {
         let compacts = self.member.compacts_at(now).then(Instant::now);
         self.member.tick(now)?;
         if let Some(begun) = compacts {
-            metrics::COMPACTION_PAUSE.observe(begun.elapsed().as_secs_f64() * 1000.0);
+            let took = begun.elapsed();
+            metrics::COMPACTION_PAUSE.observe(took.as_secs_f64() * 1000.0);
+            self.nap = self.seen.nap_of_the_core(took, begun + took, &self.shared.calls);
         }
         // Before somebody is told that a defragmentation is over.
         self.tell_health();
@@ -412,6 +421,7 @@ pub fn checkpointer(
     inbox: &Inbox,
     shared: Arc<Shared>,
 ) {
+    super::memory::keep_for_long_work();
     let courtesy = Courtesy::new(shared.clone());
     for job in jobs {
         courtesy.begin();

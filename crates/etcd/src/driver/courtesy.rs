@@ -1,8 +1,14 @@
 //! Long work gives way to short work.
 //!
 //! A lower priority is not enough where processors are short: the system lets a thread run on until its slice or the
-//! next tick of its clock ends, some 4 ms, while a call that takes 100 µs waits. So long work is done in stretches, and
-//! after each it sleeps as long as it worked if calls are about. Where nobody calls it runs at full speed.
+//! next tick of its clock ends, some 4 ms, while a call that takes 100 µs waits. So long work is done in stretches, and sleeps
+//! between them:
+//!
+//! | calls | after a stretch it sleeps |
+//! |---|---|
+//! | none lately | not at all |
+//! | now and then | as long as it worked |
+//! | with each stretch | so long that all long work together has a [`SHARE`]th of the processors, if that is longer |
 //!
 //! Work is what the thread had of a processor. On a busy one it waits longer than it works; who slept for that as well would
 //! hardly come on.
@@ -17,25 +23,89 @@ use std::time::{Duration, Instant};
 const STRETCH: Duration = Duration::from_micros(100);
 /// Calls are about for so long after one was seen: who waits for this very processor can't show that he does.
 const ABOUT: Duration = Duration::from_millis(5);
-/// A nap at most.
+/// A nap at most: however many threads have long work, each comes on.
 const NAP_MAX: Duration = Duration::from_millis(2);
+/// Beside calls that follow each other closely, long work has one part in so many of the processors.
+const SHARE: u32 = 5;
 /// Bytes of work between two looks at the clock: some 10 µs.
 const LOOK: usize = 8 << 10;
 /// What a step takes beside its bytes, as bytes.
 const STEP: usize = 128;
 
-/// Counts what was done for calls.
-#[derive(Debug, Default)]
-pub struct Calls(AtomicU64);
+/// What calls and long work know of each other.
+#[derive(Debug)]
+pub struct Calls {
+    /// How often something was done for calls.
+    count: AtomicU64,
+    /// Until then long work has had its share; ns after `start`. No lock: its holder might wait for a processor.
+    spent_until: AtomicU64,
+    start: Instant,
+    processors: u32,
+}
 
 impl Calls {
-    /// Something was done.
-    pub fn count(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
+    /// Of a process that may run on so many processors, at least one.
+    pub fn new(processors: usize) -> Calls {
+        let processors = u32::try_from(processors).unwrap_or(u32::MAX);
+        Calls { count: AtomicU64::new(0), spent_until: AtomicU64::new(0), start: Instant::now(), processors }
     }
 
-    fn so_far(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+    /// Something was done.
+    pub fn count(&self) {
+        self.count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts work that has just ended against the share; how long until there is more of that. It leaves no debt that reaches
+    /// further `ahead`.
+    fn spend(&self, worked: Duration, now: Instant, ahead: Duration) -> Duration {
+        let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+        let now = nanos(now - self.start);
+        let until = |before: u64| {
+            let begun = before.max(now.saturating_sub(nanos(worked)));
+            (begun + nanos(worked * SHARE / self.processors)).min(now + nanos(ahead)).max(before)
+        };
+        let (Ok(before) | Err(before)) =
+            self.spent_until.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |before| Some(until(before)));
+        Duration::from_nanos(until(before).saturating_sub(now))
+    }
+}
+
+/// What one thread has seen of calls.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Seen {
+    count: u64,
+    /// When the count was last seen to have grown.
+    at: Option<Instant>,
+}
+
+impl Seen {
+    /// What was done for calls so far is past.
+    pub fn new(calls: &Calls) -> Seen {
+        Seen { count: calls.count.load(Ordering::Relaxed), at: None }
+    }
+
+    /// How long to sleep after a stretch of work that ends `now`.
+    fn nap(&mut self, worked: Duration, now: Instant, calls: &Calls) -> Duration {
+        self.nap_owing(worked, now, calls, NAP_MAX)
+    }
+
+    /// The same of a thread that any call wakes: others would pay for all that it owes, so it owes one stretch at most.
+    pub fn nap_of_the_core(&mut self, worked: Duration, now: Instant, calls: &Calls) -> Duration {
+        self.nap_owing(worked, now, calls, STRETCH * (SHARE - 1))
+    }
+
+    fn nap_owing(&mut self, worked: Duration, now: Instant, calls: &Calls, ahead: Duration) -> Duration {
+        let count = calls.count.load(Ordering::Relaxed);
+        let lately = self.at.is_some_and(|at| now - at < ABOUT);
+        let nap = if count != self.count {
+            *self = Seen { count, at: Some(now) };
+            worked.max(calls.spend(worked, now, ahead))
+        } else if lately {
+            worked
+        } else {
+            Duration::ZERO
+        };
+        nap.min(NAP_MAX)
     }
 }
 
@@ -43,36 +113,39 @@ impl Calls {
 pub struct Courtesy {
     shared: Arc<Shared>,
     bytes: Cell<usize>,
-    stretch: Cell<Stretch>,
+    /// What the thread had worked when its stretch began.
+    since: Cell<Duration>,
+    seen: Cell<Seen>,
 }
 
 impl Courtesy {
     pub fn new(shared: Arc<Shared>) -> Courtesy {
-        let stretch = Stretch::new(worked(), shared.calls.so_far());
-        Courtesy { shared, bytes: Cell::new(0), stretch: Cell::new(stretch) }
+        let seen = Cell::new(Seen::new(&shared.calls));
+        Courtesy { shared, bytes: Cell::new(0), since: Cell::new(worked()), seen }
     }
 
     /// A piece of work begins.
     pub fn begin(&self) {
         self.bytes.set(0);
-        let mut stretch = self.stretch.get();
-        stretch.since = worked();
-        self.stretch.set(stretch);
+        self.since.set(worked());
     }
 
     /// A step of so many bytes was done. May sleep.
     pub fn step(&self, bytes: usize) {
-        let bytes = self.bytes.get() + bytes + STEP;
-        self.bytes.set(bytes);
-        if bytes < LOOK {
+        self.bytes.set(self.bytes.get() + bytes + STEP);
+        if self.bytes.get() < LOOK {
             return;
         }
         self.bytes.set(0);
-        let mut stretch = self.stretch.get();
-        if let Some(nap) = stretch.end(worked(), Instant::now(), self.shared.calls.so_far()) {
-            std::thread::sleep(nap);
+        let so_far = worked();
+        let stretch = so_far.saturating_sub(self.since.get());
+        if stretch < STRETCH {
+            return;
         }
-        self.stretch.set(stretch);
+        self.since.set(so_far);
+        let mut seen = self.seen.get();
+        std::thread::sleep(seen.nap(stretch, Instant::now(), &self.shared.calls));
+        self.seen.set(seen);
     }
 }
 
@@ -82,58 +155,63 @@ fn worked() -> Duration {
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or_default())
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Stretch {
-    /// What the thread had worked when it began.
-    since: Duration,
-    /// What had been done for calls when somebody was last seen to be about, and when that was.
-    calls: u64,
-    seen: Option<Instant>,
-}
-
-impl Stretch {
-    fn new(since: Duration, calls: u64) -> Stretch {
-        Stretch { since, calls, seen: None }
-    }
-
-    /// Begins the next stretch if this one was long enough; the answer is how long to sleep before.
-    fn end(&mut self, worked: Duration, now: Instant, calls: u64) -> Option<Duration> {
-        let stretch = worked.saturating_sub(self.since);
-        if stretch < STRETCH {
-            return None;
-        }
-        self.since = worked;
-        if calls != self.calls {
-            (self.calls, self.seen) = (calls, Some(now));
-        }
-        let about = self.seen.is_some_and(|seen| now - seen < ABOUT);
-        about.then(|| stretch.min(NAP_MAX))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const WORK: Duration = Duration::from_micros(100);
+
     #[test]
-    fn work_sleeps_as_long_as_it_worked_while_calls_are_about() {
-        let (start, micros) = (Instant::now(), Duration::from_micros);
-        let at = |after: u64| start + micros(after);
-        let mut stretch = Stretch::new(micros(0), 7);
-        assert_eq!(stretch.end(micros(1000), at(1000), 7), None, "nobody calls");
-        assert_eq!(stretch.end(micros(1050), at(1050), 8), None, "the stretch has just begun");
-        assert_eq!(stretch.end(micros(1150), at(1150), 8), Some(micros(150)));
+    fn work_sleeps_the_longer_the_closer_calls_follow_each_other() {
+        let (calls, mut seen) = (Calls::new(1), Seen::default());
+        let mut nap = |after| seen.nap(WORK, calls.start + Duration::from_micros(after), &calls);
+        assert_eq!(nap(1000), Duration::ZERO, "nobody calls");
+        calls.count();
+        assert_eq!(nap(1100), WORK * (SHARE - 1));
         // Nothing was done for anybody: he may wait for this processor.
-        assert_eq!(stretch.end(micros(5000), at(5000), 8), Some(NAP_MAX));
-        assert_eq!(stretch.end(micros(6200), at(6200), 8), None, "and then he may not");
-        assert_eq!(stretch.end(micros(6400), at(6400), 9), Some(micros(200)));
+        assert_eq!(nap(5000), WORK);
+        assert_eq!(nap(6200), Duration::ZERO, "and then he may not");
+    }
+
+    /// Processors' worth that so many threads have beside a stream of calls, if nothing but their naps holds them up.
+    fn taken(processors: usize, threads: usize) -> f64 {
+        const STRETCHES: u32 = 10_000;
+        let calls = Calls::new(processors);
+        let mut all = vec![(calls.start + WORK, Seen::default()); threads];
+        for _ in 0..STRETCHES {
+            let (end, seen) = all.iter_mut().min_by_key(|(end, _)| *end).unwrap();
+            calls.count();
+            *end += seen.nap(WORK, *end, &calls) + WORK;
+        }
+        (WORK * STRETCHES).div_duration_f64(all[0].0 - calls.start)
     }
 
     #[test]
-    fn waiting_for_a_processor_is_no_work() {
-        let (start, micros) = (Instant::now(), Duration::from_micros);
-        let mut stretch = Stretch::new(micros(0), 7);
-        assert_eq!(stretch.end(micros(120), start + Duration::from_millis(4), 8), Some(micros(120)));
+    fn all_long_work_together_keeps_to_its_share_and_each_comes_on() {
+        let (share, least) = (1.0 / f64::from(SHARE), WORK.div_duration_f64(WORK + NAP_MAX));
+        for (processors, threads, expected) in
+            [(1, 1, share), (1, 2, share), (2, 3, 2.0 * share), (64, 4, 4.0 * 0.5), (1, 50, 50.0 * least)]
+        {
+            let taken = taken(processors, threads);
+            assert!((taken / expected - 1.0).abs() < 0.05, "{threads} threads on {processors} processors took {taken}");
+        }
+    }
+
+    #[test]
+    fn a_core_that_never_gets_to_sleep_leaves_others_half_of_the_share() {
+        let (calls, mut core) = (Calls::new(1), Seen::default());
+        let mut now = calls.start;
+        for _ in 0..100 {
+            calls.count();
+            now += 3 * WORK;
+            core.nap_of_the_core(3 * WORK, now, &calls);
+        }
+        assert_eq!(Seen::default().nap(WORK, now, &calls), WORK * (2 * SHARE - 1));
+        assert_eq!(Seen::new(&calls).nap(WORK, now, &calls), Duration::ZERO, "those calls were before its time");
+    }
+
+    #[test]
+    fn waiting_is_no_work() {
         let before = worked();
         std::thread::sleep(Duration::from_millis(50));
         assert!(worked() - before < Duration::from_millis(25), "sleeping took processor time");

@@ -1,3 +1,5 @@
+//! What the process asks of the system for its memory.
+//!
 //! `--memory-mlock`: nothing of the process is swapped out. Go etcd locks its database's mapping, which is what it keeps
 //! in memory; here that is the page cache, the key index and what was not written yet, so all of it is locked, page by
 //! page as it is used.
@@ -5,6 +7,7 @@
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, getrlimit};
 use server::Fatal;
+use tikv_jemalloc_ctl::{Access as _, AsName as _};
 
 /// `CAP_IPC_LOCK`, by its bit.
 const IPC_LOCK: u64 = 1 << 14;
@@ -29,4 +32,38 @@ fn may_lock_all() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     effective.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()).is_some_and(|bits| bits & IPC_LOCK != 0)
+}
+
+/// How long memory that long work has freed is kept for the next, ms.
+const KEPT_MS: usize = 5_000;
+
+/// Gives the calling thread memory of its own, which goes back to the system late. A list frees tens of MiB at once: giving them
+/// back takes a processor for milliseconds on end, and the next list as long to get them again. For threads that last: jemalloc
+/// keeps an arena for good.
+pub fn keep_for_long_work() {
+    if let Err(e) = own_arena() {
+        tracing::warn!(error = %e, "long work shares its memory with calls, which may wait for it");
+    }
+}
+
+fn own_arena() -> tikv_jemalloc_ctl::Result<()> {
+    let arena: u32 = "arenas.create\0".name().read()?;
+    format!("arena.{arena}.dirty_decay_ms\0").name().write(KEPT_MS)?;
+    "thread.arena\0".name().write(arena)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_of_long_work_keeps_its_memory_longer_than_others() {
+        let kept_ms = || -> usize {
+            let arena: u32 = "thread.arena\0".name().read().unwrap();
+            format!("arena.{arena}.dirty_decay_ms\0").name().read().unwrap()
+        };
+        let long = std::thread::spawn(move || own_arena().map(|()| kept_ms()));
+        assert_eq!(long.join().unwrap().unwrap(), KEPT_MS);
+        assert_ne!(kept_ms(), KEPT_MS);
+    }
 }

@@ -35,8 +35,6 @@ const SNAPSHOT_CHUNK: usize = 32 * 1024;
 const STREAMS_MAX: usize = 256;
 /// A stream whose client takes nothing for so long ends: it holds pages that could be free.
 const STALL_MAX: Duration = Duration::from_secs(300);
-/// A piece of history counts as so many bytes of work: more than a look at the clock is worth.
-const HISTORY: usize = 1 << 20;
 /// How long a full stream waits before it looks again.
 const STALL_PACE: Duration = Duration::from_millis(2);
 /// … and so many times until it looks what it keeps from others.
@@ -143,6 +141,7 @@ fn pool(name: &str, threads: usize, waiting_max: usize, shared: &Arc<Shared>) ->
     for n in 0..threads {
         let (shared, waiting) = (shared.clone(), waiting.clone());
         background(format!("{name}-{n}"), move || {
+            super::memory::keep_for_long_work();
             let courtesy = Courtesy::new(shared.clone());
             for job in waiting.iter() {
                 courtesy.begin();
@@ -207,19 +206,18 @@ fn look(shared: &Shared, job: Job, courtesy: &Courtesy) {
                 ticket.is_awaited()
             };
             match checked(&applied, &who, request, patience, (ticket.begun(), shared.slow_apply)) {
-                Ok(response) => ticket.answer(Ok(response.encode_if_large(pace))),
+                Ok(response) => ticket.answer(Ok(response)),
                 Err(Error::Refused(e)) => ticket.answer(Err(e)),
                 Err(Error::Fatal(text)) => die(&server::Fatal::new(text)),
             }
         }
         Job::Snapshot { ticket } => ticket.answer(Err(api::Error::Other("not a snapshot stream".into()))),
         Job::History { job, reply } => {
-            let result: HistoryResult = match job.run(&*applied) {
+            let result: HistoryResult = match job.run_paced(&*applied, pace) {
                 Ok(result) => result,
                 Err(e) => die(&server::Fatal::new(e.to_string())),
             };
             reply.history(result);
-            pace(HISTORY);
         }
     }
 }
@@ -242,7 +240,7 @@ fn checked(
     metrics::RANGES.add(u64::from(matches!(request, Request::Range(_))));
     let shown = matches!(request, Request::Range(_) | Request::Txn(_)).then(|| request.clone());
     let begun = Instant::now();
-    let outcome = read::run(applied, request, patience);
+    let outcome = read::run_for_the_wire(applied, request, patience);
     if let Some(request) = shown {
         slow::read(&request, outcome.as_ref().map_err(ToString::to_string), (asked, begun), limit);
     }

@@ -51,7 +51,7 @@ fn found(response: &Response) -> String {
     use prost::Message as _;
     match response {
         Response::Range(r) => format!("range_response_count:{} size:{}", r.kvs.len(), r.encoded_len()),
-        Response::LargeRange(r) => format!("size:{}", r.len()),
+        Response::LargeRange(r) => format!("range_response_count:{} size:{}", r.pairs(), r.bytes_left()),
         Response::Txn(r) => format!("responses:{} size:{}", r.responses.len(), r.encoded_len()),
         _ => String::new(),
     }

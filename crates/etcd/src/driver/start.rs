@@ -3,7 +3,7 @@
 use super::auth::Auth;
 use super::brake::Brake;
 use super::corruption::{self, Checker};
-use super::courtesy::Calls;
+use super::courtesy::{Calls, Seen};
 use super::disk::measured;
 use super::first_election::FirstElection;
 use super::heartbeats::Heartbeats;
@@ -98,6 +98,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
 
     let max_request_bytes = usize::try_from(config.max_request_bytes).unwrap_or(usize::MAX);
     let snap_dir = config.data_path().join("member/snap");
+    let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let shared = Arc::new(Shared {
         applied: Published::new(member.applied().clone()),
         leader: watch::Sender::new(member.leader() != 0),
@@ -110,7 +111,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
         removed: AtomicBool::new(false),
         at_rest: AtomicBool::new(false),
         is_behind: AtomicBool::new(false),
-        calls: Calls::default(),
+        calls: Calls::new(processors),
         auth: Auth::new(config, clock, timeout)?,
         images: image::Room::in_folder(snap_dir.clone()),
         credentials: credentials.clone(),
@@ -125,7 +126,6 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
     let (inbox, messages) = queue(INBOX_MAX);
     let (jobs, job_queue) = bounded(2);
     let (feed, streams, hub_queue) = hub::channel();
-    let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let threads = processors.clamp(*READER_THREADS.start(), *READER_THREADS.end());
     let readers = Readers::start(threads, &shared).map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
     let hub_config = store::watch::Config {
@@ -179,6 +179,8 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
         checkpointer: jobs,
         clock,
         meter: Meter::default(),
+        seen: Seen::default(),
+        nap: Duration::ZERO,
         brake: Brake::new(),
         ill_while_defragmenting: config.enabled(Gate::StopGRPCServiceOnDefrag),
         first_election: FirstElection::new(config.initial_election_tick_advance, clock.now_ms()),

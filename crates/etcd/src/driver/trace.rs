@@ -34,9 +34,14 @@ pub fn read(request: &Request, response: Option<&Response>, asked: Instant, begu
         Request::Txn(_) => ("transaction", false, "read_only:true; ".to_owned()),
         _ => return,
     };
-    if let Some(Response::Range(r)) = response {
+    let pairs = match response {
+        Some(Response::Range(r)) => Some(r.kvs.len()),
+        Some(Response::LargeRange(r)) => Some(r.pairs()),
+        _ => None,
+    };
+    if let Some(pairs) = pairs {
         // Writing to a String can't fail.
-        let _ = write!(detail, "response_count:{}; ", r.kvs.len());
+        let _ = write!(detail, "response_count:{pairs}; ");
     }
     detail += &response.map_or_else(String::new, revision);
     let first = if is_serializable { "waiting for a thread" } else { AGREEMENT };
@@ -61,6 +66,7 @@ pub fn written(response: &Response, asked: Instant, ended: Instant) {
 fn revision(response: &Response) -> String {
     let header = match response {
         Response::Range(r) => &r.header,
+        Response::LargeRange(r) => &r.without_pairs().header,
         Response::Put(r) => &r.header,
         Response::DeleteRange(r) => &r.header,
         Response::Txn(r) => &r.header,

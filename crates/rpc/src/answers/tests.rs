@@ -108,7 +108,7 @@ async fn a_large_message_is_the_same_in_pieces() {
     let pair =
         |n: u8| api::pb::mvccpb::KeyValue { key: vec![n].into(), value: vec![n; 5000].into(), ..Default::default() };
     let range = api::pb::etcdserverpb::RangeResponse { kvs: (0..200).map(pair).collect(), ..Default::default() };
-    let server::Response::LargeRange(encoded) = server::Response::Range(range.clone()).encode_if_large(&|_| ()) else {
+    let store::Ranged::Large(encoded) = store::Ranged::of(range.clone(), &|_| ()) else {
         unreachable!("a megabyte is large")
     };
     for gzip in [false, true] {
@@ -121,36 +121,27 @@ async fn a_large_message_is_the_same_in_pieces() {
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn a_long_answer_yields_between_stretches_and_naps_where_calls_want_its_processor() {
-    use std::time::Duration;
-    use tokio::time::{Instant, advance};
-    const LONG: usize = 2 * courtesy::LONG / PIECE;
-    // Each piece takes 50 µs: two are a stretch.
-    const GAPS: usize = LONG / 2 - 1;
-    for (pieces, short, called, pauses_and_naps) in [
-        (LONG, true, false, (GAPS, 0)),
-        (LONG, false, true, (GAPS, 0)),
-        (LONG, true, true, (GAPS, GAPS)),
-        (LONG / 2, true, true, (0, 0)),
-    ] {
-        let mut body = Body::in_pieces(vec![Bytes::from(vec![7; PIECE]); pieces]);
-        let Body::Pieces(long) = &mut body else { unreachable!("it is in pieces") };
-        long.courtesy.iter_mut().for_each(|courtesy| *courtesy = Courtesy::new(short));
-        let (mut polls, mut naps) = (0, 0);
-        for _ in 0..pieces {
-            let asked = Instant::now();
-            if called {
-                courtesy::note_call(asked);
-            }
-            let frame = std::future::poll_fn(|cx| {
-                polls += 1;
-                Pin::new(&mut body).poll_frame(cx)
-            });
-            assert!(frame.await.is_some_and(|frame| frame.is_ok_and(|frame| frame.is_data())));
-            naps += usize::from(Instant::now() > asked);
-            advance(Duration::from_micros(50)).await;
-        }
-        assert_eq!((polls - pieces, naps), pauses_and_naps, "{pieces} pieces; short: {short}; calls come: {called}");
+/// How often a body has nothing for now.
+async fn pauses(mut body: Body) -> usize {
+    let mut pauses = 0;
+    let mut poll = |cx: &mut Context<'_>| {
+        let frame = Pin::new(&mut body).poll_frame(cx);
+        pauses += usize::from(frame.is_pending());
+        frame
+    };
+    while std::future::poll_fn(&mut poll).await.is_some() {}
+    pauses
+}
+
+#[tokio::test]
+async fn long_answers_and_large_messages_of_streams_wait_for_their_turns() {
+    let unary = |pieces| Body::in_pieces(std::iter::repeat_n(Bytes::from(vec![7; PIECE]), pieces), pieces * PIECE);
+    let pieces = LONG / PIECE;
+    assert_eq!(pauses(unary(pieces)).await, 0);
+    assert!(pauses(unary(pieces + 1)).await > pieces);
+    for (value, expected) in [(PIECE / 2, 0), (3 * PIECE, 3)] {
+        let message = api::pb::mvccpb::KeyValue { value: vec![7; value].into(), ..Default::default() };
+        let body = Streamed::body(tokio_stream::iter([Ok(message)]), terms(false, never()));
+        assert_eq!(pauses(body).await, expected, "{value} bytes");
     }
 }

@@ -245,14 +245,15 @@ pub struct Member<T> {
 impl<T> Member<T> {
     /// Milliseconds of the driver's clock (monotonic) at which [`Member::tick`] wants to be called next.
     pub fn next_tick_ms(&self) -> u64 {
-        if self.leads.is_some() && self.leases.is_behind() {
-            return self.now_ms;
-        }
-        if self.raft.has_ready() || !self.committed.is_empty() {
-            // More was committed than one turn applies.
+        if self.has_backlog() {
             return self.now_ms;
         }
         self.next_tick_ms.min(self.compaction.due_ms()).max(self.now_ms)
+    }
+
+    /// Whether more leases have expired, or more was committed, than one turn deals with.
+    pub fn has_backlog(&self) -> bool {
+        self.leads.is_some() && self.leases.is_behind() || self.raft.has_ready() || !self.committed.is_empty()
     }
 
     /// Time passed.

@@ -20,6 +20,8 @@ pub struct Compacting<T> {
 
 /// Records of a compaction that a turn looks at if it is in time: about 0.3 ms, since everything else waits meanwhile.
 const SLICE: u64 = 100;
+/// Steps through the index that a turn takes at once, however late it is: each is about as long as a slice.
+const INDEX_STEPS_MAX: u64 = 16;
 
 /// The pace of `batch` records every `sleep_ms`, in smaller steps: records a step, and ms from one to the next.
 fn slice(batch: u64, sleep_ms: u64) -> (u64, u64) {
@@ -218,7 +220,9 @@ impl<T> Member<T> {
             // is short must not take more of it.
             let late = (self.now_ms - self.compaction.next_ms) / pause_ms.max(1);
             let records = records.saturating_mul(1 + late.min(1)).min(batch as u64);
-            let progress = self.store.compaction_step(batch, records as usize)?;
+            // The index has no pauses to be late for: its steps keep their share of turns that are long.
+            let keys = batch.saturating_mul(late.clamp(1, INDEX_STEPS_MAX) as usize);
+            let progress = self.store.compaction_step(keys, records as usize)?;
             self.compaction.running = !progress.done;
             self.compaction.next_ms = self.now_ms + if progress.pause { pause_ms } else { 0 };
             if progress.done {

@@ -1,9 +1,10 @@
 //! The same events for many watchers: one list, encoded once, however many streams and watchers are told of it.
 
+use crate::Pace;
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb;
 use bytes::Bytes;
-use prost::Message as _;
+use prost::encoding::message;
 use std::sync::{Arc, OnceLock};
 
 /// Events of one revision, or of a piece of history, as a watcher sees them.
@@ -47,9 +48,19 @@ impl Events {
 
     /// The field `events` of a `WatchResponse`, its last one. Encoded by the first who asks.
     pub fn encoded(&self) -> &Bytes {
+        self.encode(&|_| ())
+    }
+
+    pub(super) fn encode(&self, pace: Pace<'_>) -> &Bytes {
+        const EVENTS: u32 = 11;
         self.encoded.get_or_init(|| {
-            let response = pb::WatchResponse { events: self.list.clone(), ..Default::default() };
-            response.encode_to_vec().into()
+            let mut out = Vec::with_capacity(message::encoded_len_repeated(EVENTS, &self.list));
+            for event in &self.list {
+                let before = out.len();
+                message::encode(EVENTS, event, &mut out);
+                pace(out.len() - before);
+            }
+            out.into()
         })
     }
 }

@@ -316,9 +316,9 @@ impl Hub {
 
     fn remove(&mut self, stream: StreamId, id: i64, out: &mut Vec<Effect>) -> bool {
         let Some(w) = self.streams.get_mut(&stream).and_then(|s| s.watchers.remove(&id)) else { return false };
-        self.index.remove(&w.key, &w.end, (stream, id));
+        self.index.remove(&w.sight.key, &w.sight.end, (stream, id));
         self.behind.remove((w.next, (stream, id)));
-        if w.prev_kv {
+        if w.sight.prev_kv {
             self.prev_watchers -= 1;
             if self.prev_watchers == 0 {
                 out.push(Effect::WantPrev(false));
@@ -478,21 +478,23 @@ impl Hub {
         }
         let chosen = self.behind.choose(self.revision);
         let Some((from, _)) = chosen.first().copied() else { return };
-        let mut prev = false;
+        let (mut prev, mut sight) = (false, None);
         for (_, (stream, id)) in &chosen {
             if let Some(w) = self.streams.get_mut(stream).and_then(|s| s.watchers.get_mut(id)) {
                 w.reading = true;
-                prev |= w.prev_kv;
+                prev |= w.sight.prev_kv;
+                sight.get_or_insert_with(|| w.sight.clone());
             }
         }
         let watchers = chosen.into_iter().map(|(_, watcher)| watcher).collect();
         self.reading = true;
-        out.push(Effect::ReadHistory { job: HistoryJob { watchers, from, prev } });
+        out.push(Effect::ReadHistory { job: HistoryJob { watchers, from, prev, sight } });
     }
 
     fn catch_up(&mut self, read: &HistoryResult, out: &mut Vec<Effect>) {
         self.reading = false;
         let mut given = Given::default();
+        given.lists.extend(read.seen.clone().map(|(sight, events)| ((0, sight), Some(events))));
         for watcher in &read.watchers {
             self.catch_up_one(*watcher, read, &mut given, out);
         }
@@ -514,7 +516,10 @@ impl Hub {
             return;
         }
         let first = read.changes.partition_point(|c| c.revision < w.next);
-        let list = given.lists.entry((first, w.sight())).or_insert_with(|| past_of(w, read.changes.iter().skip(first)));
+        let list = given
+            .lists
+            .entry((first, w.sight.clone()))
+            .or_insert_with(|| w.sight.past(&read.changes[first..], &|_| ()));
         // A read for others did not look for previous values; it will be read again for this one.
         let Some(events) = list.clone() else { return };
         self.behind.remove((w.next, watcher));
@@ -580,12 +585,6 @@ impl Hub {
     }
 }
 
-/// What the watcher sees of past changes; `None` when a previous value that it wants was not looked for.
-fn past_of<'a>(w: &Watcher, changes: impl Iterator<Item = &'a Change>) -> Option<Arc<Events>> {
-    let wanted = changes.flat_map(|c| c.events.iter()).filter(|event| w.wants(event));
-    wanted.map(|event| w.present(event)).collect::<Option<_>>().map(Events::new)
-}
-
 /// What one watcher of the stream is to be given of the change; `None` when nothing, or later.
 fn take_up<'a>(
     s: &mut Stream,
@@ -601,17 +600,17 @@ fn take_up<'a>(
         return None;
     }
     // The index has compared the keys.
-    let wanted = || hits.iter().map(|(_, n)| *n).filter(|n| w.wants_kind(&change.events[*n]));
+    let wanted = || hits.iter().map(|(_, n)| *n).filter(|n| w.sight.wants_kind(&change.events[*n]));
     wanted().next()?;
-    let is_same = |last: &Seen| last.prev_kv == w.prev_kv && wanted().eq(last.numbers.iter().copied());
+    let is_same = |last: &Seen| last.prev_kv == w.sight.prev_kv && wanted().eq(last.numbers.iter().copied());
     let seen = if !room {
         None
     } else if last.as_ref().is_some_and(is_same) {
         last.as_mut()
     } else {
-        let list = wanted().map(|n| w.present(&change.events[n])).collect::<Option<_>>();
+        let list = wanted().map(|n| w.sight.present(&change.events[n])).collect::<Option<_>>();
         list.map(|list| {
-            last.insert(Seen { prev_kv: w.prev_kv, numbers: wanted().collect(), events: Events::new(list) })
+            last.insert(Seen { prev_kv: w.sight.prev_kv, numbers: wanted().collect(), events: Events::new(list) })
         })
     };
     let Some(Seen { events: seen, .. }) = seen else {

@@ -1,19 +1,18 @@
 //! One stream: its watchers, its outbox, its ticker.
 
-use super::{OUTBOX_BYTES, OUTBOX_MAX};
-use crate::{Event, Prev};
+use super::{Events, OUTBOX_BYTES, OUTBOX_MAX};
+use crate::{Change, Event, Pace, Prev};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb;
 use bytes::Bytes;
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 
 /// One watcher.
 #[derive(Debug)]
 pub(super) struct Watcher {
-    pub key: Bytes,
-    /// Empty: only `key`. `\0`: from `key` on.
-    pub end: Bytes,
+    pub sight: Sight,
     /// The revision it asked to start from; 0 for the present.
     start: i64,
     /// First revision it has not been given.
@@ -21,9 +20,6 @@ pub(super) struct Watcher {
     pub synced: bool,
     /// A history read for it is under way.
     pub reading: bool,
-    no_put: bool,
-    no_delete: bool,
-    pub prev_kv: bool,
     pub fragment: bool,
     pub progress: bool,
     /// It was sent something since the last tick.
@@ -33,37 +29,15 @@ pub(super) struct Watcher {
 /// What decides how a watcher sees an event: those who have it in common see the same.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Sight {
-    key: Bytes,
-    end: Bytes,
+    pub key: Bytes,
+    /// Empty: only `key`. `\0`: from `key` on.
+    pub end: Bytes,
     no_put: bool,
     no_delete: bool,
-    prev_kv: bool,
+    pub prev_kv: bool,
 }
 
-impl Watcher {
-    pub fn new(r: &pb::WatchCreateRequest, key: Bytes, end: Bytes, next: i64, synced: bool) -> Watcher {
-        use pb::watch_create_request::FilterType;
-        Watcher {
-            key,
-            end,
-            start: r.start_revision,
-            next,
-            synced,
-            reading: false,
-            no_put: r.filters.contains(&(FilterType::Noput as i32)),
-            no_delete: r.filters.contains(&(FilterType::Nodelete as i32)),
-            prev_kv: r.prev_kv,
-            fragment: r.fragment,
-            progress: r.progress_notify,
-            active: false,
-        }
-    }
-
-    pub fn sight(&self) -> Sight {
-        let Watcher { no_put, no_delete, prev_kv, .. } = *self;
-        Sight { key: self.key.clone(), end: self.end.clone(), no_put, no_delete, prev_kv }
-    }
-
+impl Sight {
     fn covers(&self, key: &[u8]) -> bool {
         match self.end.as_ref() {
             [] => key == self.key.as_ref(),
@@ -72,7 +46,7 @@ impl Watcher {
         }
     }
 
-    pub fn wants(&self, event: &Event) -> bool {
+    fn wants(&self, event: &Event) -> bool {
         self.wants_kind(event) && self.covers(&event.kv().key)
     }
 
@@ -84,13 +58,7 @@ impl Watcher {
         }
     }
 
-    /// It has been given everything up to `revision`, and nothing beyond: who learns of `revision` misses nothing.
-    /// A watcher that starts later is not there yet.
-    pub fn is_at(&self, revision: i64) -> bool {
-        (self.synced || failpoint::mutant!("progressEarly")) && self.start <= revision && self.next <= revision + 1
-    }
-
-    /// The event as this watcher sees it; `None` when a previous value it wants was not captured.
+    /// The event as it is seen; `None` when a wanted previous value was not captured.
     pub fn present(&self, event: &Event) -> Option<mvccpb::Event> {
         let prev_kv = match (self.prev_kv, event.prev()) {
             (false, _) | (true, Prev::None) => None,
@@ -102,6 +70,42 @@ impl Watcher {
             Event::Delete { .. } => mvccpb::event::EventType::Delete,
         };
         Some(mvccpb::Event { r#type: kind as i32, kv: Some((**event.kv()).clone()), prev_kv })
+    }
+
+    /// What is seen of past changes; `None` when a wanted previous value was not looked for.
+    pub fn past(&self, changes: &[Change], pace: Pace<'_>) -> Option<Arc<Events>> {
+        let wanted =
+            changes.iter().flat_map(|c| c.events.iter()).inspect(|_| pace(0)).filter(|event| self.wants(event));
+        wanted.map(|event| self.present(event)).collect::<Option<_>>().map(Events::new)
+    }
+}
+
+impl Watcher {
+    pub fn new(r: &pb::WatchCreateRequest, key: Bytes, end: Bytes, next: i64, synced: bool) -> Watcher {
+        use pb::watch_create_request::FilterType;
+        let sight = Sight {
+            key,
+            end,
+            no_put: r.filters.contains(&(FilterType::Noput as i32)),
+            no_delete: r.filters.contains(&(FilterType::Nodelete as i32)),
+            prev_kv: r.prev_kv,
+        };
+        Watcher {
+            sight,
+            start: r.start_revision,
+            next,
+            synced,
+            reading: false,
+            fragment: r.fragment,
+            progress: r.progress_notify,
+            active: false,
+        }
+    }
+
+    /// It has been given everything up to `revision`, and nothing beyond: who learns of `revision` misses nothing.
+    /// A watcher that starts later is not there yet.
+    pub fn is_at(&self, revision: i64) -> bool {
+        (self.synced || failpoint::mutant!("progressEarly")) && self.start <= revision && self.next <= revision + 1
     }
 
     /// One response, or several when fragments were asked for and it is too large for one.

@@ -30,7 +30,14 @@ impl History for Past {
     fn compact_revision(&self) -> i64 {
         self.compacted
     }
-    fn changes(&self, from: i64, to: i64, max: usize, _bytes: usize) -> Result<(Vec<Change>, i64), crate::Error> {
+    fn changes(
+        &self,
+        from: i64,
+        to: i64,
+        max: usize,
+        _bytes: usize,
+        _: crate::Pace<'_>,
+    ) -> Result<(Vec<Change>, i64), crate::Error> {
         let inside = self.changes.iter().filter(|c| c.revision >= from && c.revision <= to);
         let found: Vec<Change> = inside.take(max.min(7)).cloned().collect();
         let covered = if found.len() == 7 { found[6].revision } else { to };

@@ -72,7 +72,14 @@ impl History for Past {
     fn compact_revision(&self) -> i64 {
         self.compacted
     }
-    fn changes(&self, from: i64, to: i64, _: usize, _: usize) -> Result<(Vec<Change>, i64), crate::Error> {
+    fn changes(
+        &self,
+        from: i64,
+        to: i64,
+        _: usize,
+        _: usize,
+        _: crate::Pace<'_>,
+    ) -> Result<(Vec<Change>, i64), crate::Error> {
         let inside = self.changes.iter().filter(|c| c.revision >= from && c.revision <= to);
         let found: Vec<Change> = inside.take(7).map(|c| without_prev(c, true)).collect();
         let covered = if found.len() == 7 { found[6].revision } else { to };
