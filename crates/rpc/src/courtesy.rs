@@ -17,14 +17,17 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// What sending a piece of 64 KiB takes, about.
-const PIECE: Duration = Duration::from_micros(50);
+/// What gathering and sending a piece of 64 KiB takes, about.
+const PIECE: Duration = Duration::from_micros(100);
 /// Long answers may send for this part of the time that others have taken: they have a fifth of a thread that is never idle.
 const WAITED_PER_SENT: u32 = 4;
 /// … but no longer in one go.
 const OWED_MAX: Duration = Duration::from_millis(2);
-/// The nap of an answer that is alone, some 250 MB a second. Of several it is so much shorter: they are what the thread is there for.
-const NAP: Duration = Duration::from_micros(200);
+/// From one piece to the next, which leaves 130 MB a second; the first is sent meanwhile.
+const NAP: Duration = Duration::from_micros(500);
+/// Answers that share this rate, as many as there are threads for lists. Of more the nap is so much shorter: they are what the thread
+/// is there for.
+const FEW: u32 = 2;
 
 thread_local! {
     /// Who waits for the lock is served in order.
@@ -90,10 +93,10 @@ impl Turns {
         self.owed.is_zero()
     }
 
-    /// Of so many `answers`; zero where it would cost as much as it is long.
+    /// Of so many `answers`; zero where it would be over before the piece is sent.
     fn nap(&mut self, is_called: bool, answers: u32) -> Duration {
         let calls_are_about = std::mem::replace(&mut self.was_called, is_called) || is_called;
-        Some(NAP / answers.max(1)).filter(|nap| calls_are_about && *nap >= PIECE).unwrap_or_default()
+        Some(NAP * FEW / answers.max(FEW)).filter(|nap| calls_are_about && *nap >= PIECE).unwrap_or_default()
     }
 
     /// A pause took so much longer than it was meant to.
@@ -121,14 +124,14 @@ mod tests {
     #[test]
     fn answers_nap_while_calls_come_and_the_less_the_more_they_are() {
         let mut turns = Turns::default();
-        let naps = [(false, 1), (true, 1), (false, 1), (false, 1), (true, 2), (true, 20)];
+        let naps = [(false, 1), (true, 1), (false, 1), (false, 1), (true, 2), (true, 4), (true, 20)];
         let naps = naps.map(|(is_called, answers)| turns.nap(is_called, answers).as_micros());
-        assert_eq!(naps, [0, 200, 200, 0, 100, 0]);
+        assert_eq!(naps, [0, 500, 500, 0, 500, 250, 0]);
     }
 
     #[test]
     fn a_thread_that_is_never_idle_still_sends_long_answers() {
-        for (waited_us, pieces) in [(0, 1), (200, 1), (1000, 5), (1_000_000, 40)] {
+        for (waited_us, pieces) in [(0, 1), (400, 1), (2000, 5), (1_000_000, 20)] {
             let mut turns = Turns::default();
             turns.waited(Duration::from_micros(waited_us));
             assert_eq!((1..).find(|_| turns.is_pause_due()), Some(pieces), "after {waited_us} µs");
