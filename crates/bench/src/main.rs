@@ -10,7 +10,7 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// and getting it again was half of what a watch event cost.
 // SAFETY: jemalloc declares this name as a weak `const char *` for programs to define, and the text ends with a zero.
 #[unsafe(export_name = "_rjem_malloc_conf")]
-static ALLOCATOR_OPTIONS: &[u8; 39] = b"dirty_decay_ms:-1,oversize_threshold:0\0";
+static ALLOCATOR_OPTIONS: &[u8; 63] = b"background_thread:false,dirty_decay_ms:-1,oversize_threshold:0\0";
 
 fn main() -> ExitCode {
     let words: Result<Vec<String>, _> = std::env::args_os().skip(1).map(std::ffi::OsString::into_string).collect();

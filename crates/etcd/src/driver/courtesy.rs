@@ -8,7 +8,7 @@
 //! |---|---|
 //! | none lately | not at all |
 //! | now and then | as long as it worked |
-//! | with each stretch | so long that all long work together has a [`SHARE`]th of the processors, if that is longer |
+//! | with each stretch | so long that all long work together has one part in [`SHARE`] of the processors, if that is longer |
 //!
 //! Work is what the thread had of a processor. On a busy one it waits longer than it works; who slept for that as well would
 //! hardly come on.
@@ -26,7 +26,7 @@ const ABOUT: Duration = Duration::from_millis(5);
 /// A nap at most: however many threads have long work, each comes on.
 const NAP_MAX: Duration = Duration::from_millis(2);
 /// Beside calls that follow each other closely, long work has one part in so many of the processors.
-const SHARE: u32 = 5;
+const SHARE: u32 = 8;
 /// Bytes of work between two looks at the clock: some 10 µs.
 const LOOK: usize = 8 << 10;
 /// What a step takes beside its bytes, as bytes.
