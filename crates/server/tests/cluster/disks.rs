@@ -128,13 +128,13 @@ fn a_compaction_among_large_values_waits_for_checkpoints() {
     };
     for n in 0..900 {
         assert!(world.answer(leader, put("often".into(), 1)).is_ok());
-        assert!(world.answer(leader, put(format!("k{n}"), 40_000)).is_ok());
+        assert!(world.answer(leader, put(format!("k{n}"), 50_000)).is_ok());
         world.run_jobs();
     }
     assert!(world.answer(leader, Request::Compact(pb::CompactionRequest { revision: 1801, physical: false })).is_ok());
     // Five times the ticks that its steps take. One checkpoint takes 16 MiB and does not end, as much waits for the next.
     world.pass(10_000);
-    assert!(world.node(leader).member.is_compacting(), "two checkpoints would have to write 36 MB");
+    assert!(world.node(leader).member.is_compacting(), "two checkpoints would have to write 45 MB");
     world.run_jobs();
     world.pass(2000);
     assert!(!world.node(leader).member.is_compacting());
