@@ -21,6 +21,7 @@ pub const COMPARE: &[Flag] = &[
     Flag::new("pairs", Form::Uint, "5", "runs of each server, alternating"),
     Flag::new("run", Form::Duration, "5s", "length of a measured run"),
     Flag::new("warmup", Form::Duration, "1s", "load before each measured run"),
+    Flag::new("round", Form::Duration, "1s", "puts beside watchers and without them take turns so often within a run"),
     Flag::new("members", Form::Uint, "1", "members of each server, all on its core"),
     Flag::new(
         "certs",
@@ -86,6 +87,7 @@ pub fn compare(parsed: &Given) -> Done {
         place,
         duration: parsed.duration("run"),
         warmup: parsed.duration("warmup"),
+        round: parsed.duration("round"),
         open_rate: parsed.int("open-rate") as f64,
         seeds: Seeds::default(),
     };

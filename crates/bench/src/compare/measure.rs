@@ -1,6 +1,6 @@
 //! One row on one server, once.
 
-use super::disturb::{self, Disturbance};
+use super::disturb::{self, Disturbance, Done};
 use super::rows::{FEW, Kind, Row, Sizes, State};
 use super::seeds::Seeds;
 use super::server::{Place, Running, Side};
@@ -37,6 +37,8 @@ const WATCH_STREAMS: usize = 10;
 const WATCH_CONNS: usize = 10;
 /// A disturbance that lasts longer is measured so long.
 const DISTURBED_MAX: Duration = Duration::from_secs(120);
+/// Between two rounds: ending the watchers of one is no part of the next.
+const SETTLE: Duration = Duration::from_millis(100);
 
 /// Start of the names of the runs' folders.
 const RUN_DIR: &str = "oxetcd-bench";
@@ -48,6 +50,8 @@ pub struct Measure {
     pub place: Place,
     pub duration: Duration,
     pub warmup: Duration,
+    /// Of loads that take turns: how long each lasts, about.
+    pub round: Duration,
     /// Puts a second of the open-loop rows.
     pub open_rate: f64,
     pub seeds: Seeds,
@@ -110,10 +114,10 @@ impl Figures {
             self.errors.insert(format!("{name}: no request was answered in one of the two"), 1);
             return;
         }
-        let p99 = |samples: &Samples| samples.distribution().percentile(99.0);
-        self.push(name, p99(one) / p99(calm));
+        let calm = calm.distribution();
+        self.push(name, one.distribution().percentile(99.0) / calm.percentile(99.0));
         for (name, percentile) in [("before: p50 ms", 50.0), ("before: p90 ms", 90.0), ("before: p99 ms", 99.0)] {
-            self.push(name, calm.distribution().percentile(percentile) * 1e3);
+            self.push(name, calm.percentile(percentile) * 1e3);
         }
     }
 
@@ -257,45 +261,56 @@ impl Measure {
         Ok(figures)
     }
 
-    /// A disturbed load is compared with the same load just before; it lasts as long as the disturbance.
+    /// The run in rounds: how many, and how long each is.
+    fn rounds(&self) -> (u32, Duration) {
+        let rounds = (self.duration.div_duration_f64(self.round.max(SETTLE)).round() as u32).max(1);
+        (rounds, self.duration / rounds)
+    }
+
+    /// A disturbed load lasts as long as its disturbance, and is compared with the same load just before. What can be ended at any
+    /// time takes turns with that.
     fn open(&self, row: &Row, server: &Running, disturbance: Option<Disturbance>) -> io::Result<Figures> {
         let put = Arc::new(self.put(self.sizes.keys, false));
         let plan = Plan { pace: Pace::Open { rate: self.open_rate }, ..Measure::plan_for(server, row) };
-        all_well(&runner::run(&Plan { duration: Some(self.warmup), ..plan.clone() }, &put)?)?;
-        let calm = runner::run(&Plan { duration: Some(self.duration), ..plan.clone() }, &put)?;
+        let undisturbed = |duration| runner::run(&Plan { duration: Some(duration), ..plan.clone() }, &put);
+        all_well(&undisturbed(self.warmup)?)?;
         let mut figures = Figures::default();
         let Some(what) = disturbance else {
+            let calm = undisturbed(self.duration)?;
             figures.rate_and_times(&together(&calm), calm.elapsed);
             figures.cost(&calm.servers, calm.own_cpu, calm.done());
             return Ok(figures);
         };
-        let (issued, over) = (Arc::new(AtomicU64::new(0)), Arc::default());
-        let beside = disturb::start(what, &plan.target, self.duration, &issued, &over);
-        let plan = Plan { duration: Some(DISTURBED_MAX), over: Some(over), ..plan };
-        let outcome = runner::run_seen(&plan, &put, &issued);
-        // Where the load could not begin, the disturbance must come to its end all the same.
-        issued.fetch_max(1, Ordering::Relaxed);
-        let beside = beside.join().unwrap_or_else(|_| Err(Failure::Transport("its thread panicked".to_owned())));
-        let outcome = outcome?;
-        figures.rate_and_times(&together(&outcome), outcome.elapsed);
-        figures.note_errors(&together(&calm));
-        figures.against_calm(P99_TO_CALM, &together(&outcome), &together(&calm));
+        let (rounds, each) = if let Disturbance::Watch { .. } = what { self.rounds() } else { (1, self.duration) };
+        let (mut calm, mut disturbed) = (Samples::default(), Samples::default());
+        let (mut elapsed, mut done, mut servers) = (Duration::ZERO, Done::default(), None);
+        for _ in 0..rounds {
+            std::thread::sleep(SETTLE);
+            calm.merge(together(&undisturbed(each)?));
+            std::thread::sleep(SETTLE);
+            let (outcome, beside) = beside(what, each, &plan, &put)?;
+            disturbed.merge(together(&outcome));
+            (elapsed, servers) = (elapsed + outcome.elapsed, outcome.servers);
+            match beside {
+                Ok(more) => done = Done { took: done.took + more.took, count: done.count + more.count },
+                Err(failure) => *figures.errors.entry(format!("disturbance: {failure}")).or_default() += 1,
+            }
+        }
+        figures.rate_and_times(&disturbed, elapsed);
+        figures.note_errors(&calm);
+        figures.against_calm(P99_TO_CALM, &disturbed, &calm);
         // What the disturbance costs is not the puts'.
-        if let Some([_, after]) = &outcome.servers {
+        if let Some([_, after]) = &servers {
             figures.memory(after);
         }
-        match beside {
-            Ok(done) => {
-                figures.push("disturbance s", done.took.as_secs_f64());
-                figures.push("disturbance count", done.count as f64);
-            }
-            Err(failure) => *figures.errors.entry(format!("disturbance: {failure}")).or_default() += 1,
-        }
+        figures.push("disturbance s", done.took.as_secs_f64());
+        figures.push("disturbance count", done.count as f64);
         Ok(figures)
     }
 
-    /// Where puts have a rate, they are compared with the same puts just before, when nobody watched.
+    /// Where puts have a rate, they take turns with the same puts when nobody watches.
     fn watch(&self, row: &Row, server: &Running, keys: usize, rate: Option<u64>) -> io::Result<Figures> {
+        let (rounds, each) = if rate.is_some() { self.rounds() } else { (1, self.duration) };
         let plan = watch::Plan {
             target: server.target(),
             conns: WATCH_CONNS,
@@ -306,7 +321,7 @@ impl Measure {
             value_size: self.sizes.value,
             put_clients: row.clients,
             puts: None,
-            duration: Some(self.duration),
+            duration: Some(each),
             pace: rate.map_or(Pace::Unlimited, |rate| Pace::Open { rate: rate as f64 }),
             origin: Origin::Sent,
             sample: false,
@@ -314,8 +329,19 @@ impl Measure {
         };
         let unwatched = watch::Plan { streams: 0, ..plan.clone() };
         well(&watch::run(&watch::Plan { duration: Some(self.warmup), ..unwatched.clone() })?.puts)?;
-        let calm = if rate.is_some() { Some(watch::run(&unwatched)?.puts) } else { None };
-        let outcome = watch::run(&plan)?;
+        let mut calm = rate.map(|_| Samples::default());
+        let mut round = || {
+            if let Some(calm) = &mut calm {
+                std::thread::sleep(SETTLE);
+                calm.merge(watch::run(&unwatched)?.puts);
+                std::thread::sleep(SETTLE);
+            }
+            watch::run(&plan)
+        };
+        let mut outcome = round()?;
+        for _ in 1..rounds {
+            outcome.merge(round()?);
+        }
         let mut figures = Figures::default();
         figures.rate_and_times(&outcome.events, outcome.took);
         figures.puts(&outcome.puts, outcome.puts_took);
@@ -353,6 +379,23 @@ impl Measure {
         figures.push("VmRSS restarted MiB", mib(usage.vm_rss));
         Ok(figures)
     }
+}
+
+/// The plan's puts for as long as a disturbance lasts, and what that did.
+fn beside(
+    what: Disturbance,
+    duration: Duration,
+    plan: &Plan,
+    put: &Arc<Put>,
+) -> io::Result<(Outcome, Result<Done, Failure>)> {
+    let (issued, over) = (Arc::new(AtomicU64::new(0)), Arc::default());
+    let beside = disturb::start(what, &plan.target, duration, &issued, &over);
+    let plan = Plan { duration: Some(DISTURBED_MAX), over: Some(over), ..plan.clone() };
+    let outcome = runner::run_seen(&plan, put, &issued);
+    // Where the load could not begin, the disturbance must come to its end all the same.
+    issued.fetch_max(1, Ordering::Relaxed);
+    let done = beside.join().unwrap_or_else(|_| Err(Failure::Transport("its thread panicked".to_owned())));
+    Ok((outcome?, done))
 }
 
 /// Writes all keys, then revisions to random ones of them.

@@ -99,6 +99,22 @@ pub struct Outcome {
     pub servers: Option<[Usage; 2]>,
 }
 
+impl Outcome {
+    /// Adds a later run's. What the servers used between the two does not count.
+    pub fn merge(&mut self, later: Outcome) {
+        self.creation.merge(later.creation);
+        self.creation_took += later.creation_took;
+        self.puts.merge(later.puts);
+        self.puts_took += later.puts_took;
+        self.events.merge(later.events);
+        self.took += later.took;
+        self.own_cpu += later.own_cpu;
+        self.servers = self.servers.zip(later.servers).map(|([first, until], [from, last])| {
+            [first, Usage { cpu: until.cpu + last.cpu.saturating_sub(from.cpu), ..last }]
+        });
+    }
+}
+
 /// A put, by its number.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
@@ -541,4 +557,24 @@ impl Listener {
 pub fn distinct(keys: Vec<Bytes>) -> Vec<Bytes> {
     let mut places = BTreeMap::new();
     keys.into_iter().filter(|key| places.insert(key.clone(), ()).is_none()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rounds_add_up_without_what_the_servers_used_between_them() {
+        let round = |from_ms, until_ms| {
+            let usage = |ms| Usage { cpu: Duration::from_millis(ms), rss_anon: ms, vm_rss: 0, vm_hwm: 0 };
+            let mut events = Samples::default();
+            events.add(CHECK);
+            Outcome { events, took: LOOK, servers: Some([usage(from_ms), usage(until_ms)]), ..Outcome::default() }
+        };
+        let mut all = round(10, 30);
+        all.merge(round(100, 150));
+        let [before, after] = all.servers.unwrap();
+        assert_eq!(((after.cpu - before.cpu).as_millis(), after.rss_anon), (70, 150));
+        assert_eq!((all.events.len(), all.took), (2, 2 * LOOK));
+    }
 }
