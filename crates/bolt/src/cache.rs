@@ -1,5 +1,6 @@
-//! The page cache: two generations. What was used since the last turn lives in the young one; when that is full the
-//! old one is dropped and they change places. Cheap, scan-tolerant enough, and never above its budget.
+//! The page cache: two generations. What was used since the last turn lives in the young one; when that is full it
+//! becomes the old one, and that retires. Retired pages are freed as new ones come: thousands at once would hold a caller up for
+//! milliseconds. Cheap, scan-tolerant enough, and never above its budget.
 //!
 //! Reads of single keys all over a database that is larger than the cache would turn it all the time, for pages that nobody comes
 //! back to. So a cache that has turned takes only some of their leaves ([`Cache::offer`]): what is in demand comes again, and gets
@@ -7,6 +8,7 @@
 
 use crate::page::Page;
 use fnv::FnvBuildHasher;
+use std::collections::hash_map::IntoValues;
 use std::sync::Arc;
 
 #[expect(clippy::disallowed_types, reason = "no random seed, and nobody walks it: the order does not matter")]
@@ -15,10 +17,6 @@ type Pages = std::collections::HashMap<u64, Arc<Page>, FnvBuildHasher>;
 /// Of so many leaves that are offered to a full cache it takes one.
 const OFFERED: u64 = 8;
 
-/// Pages that left the cache.
-#[derive(Debug, Default)]
-pub(crate) struct Dropped(#[expect(dead_code, reason = "it is there to be dropped")] Pages);
-
 /// Pages by id, bounded by bytes.
 #[derive(Debug)]
 pub(crate) struct Cache {
@@ -26,6 +24,7 @@ pub(crate) struct Cache {
     young: Pages,
     old: Pages,
     young_bytes: usize,
+    retired: IntoValues<u64, Arc<Page>>,
     /// The last leaf that was not taken: the next key may be its neighbour.
     passing: Option<Arc<Page>>,
     offers: u64,
@@ -33,42 +32,44 @@ pub(crate) struct Cache {
 
 impl Cache {
     pub fn new(budget: usize) -> Cache {
-        Cache { budget, young: Pages::default(), old: Pages::default(), young_bytes: 0, passing: None, offers: 0 }
+        let (young, old, retired) = (Pages::default(), Pages::default(), Pages::default().into_values());
+        Cache { budget, young, old, young_bytes: 0, retired, passing: None, offers: 0 }
     }
 
-    /// The page, and what is dropped for it: not here, where others wait for the lock.
-    pub fn find(&mut self, id: u64) -> Option<(Arc<Page>, Dropped)> {
+    pub fn find(&mut self, id: u64) -> Option<Arc<Page>> {
         if let Some(page) = self.young.get(&id).or(self.passing.as_ref().filter(|page| page.id == id)) {
-            return Some((page.clone(), Dropped::default()));
+            return Some(page.clone());
         }
         let page = self.old.remove(&id)?;
-        Some((page.clone(), self.insert(page)))
+        self.insert(page.clone());
+        Some(page)
     }
 
-    /// Answers what is dropped for it.
-    #[must_use]
-    pub fn insert(&mut self, page: Arc<Page>) -> Dropped {
+    pub fn insert(&mut self, page: Arc<Page>) {
+        let mut freed = 0;
+        while freed < page.len()
+            && let Some(retired) = self.retired.next()
+        {
+            freed += retired.len();
+        }
         self.young_bytes += page.len();
         if let Some(before) = self.young.insert(page.id, page) {
             self.young_bytes -= before.len();
         }
         if self.young_bytes > self.budget / 2 {
             self.young_bytes = 0;
-            return Dropped(std::mem::replace(&mut self.old, std::mem::take(&mut self.young)));
+            self.retired = std::mem::replace(&mut self.old, std::mem::take(&mut self.young)).into_values();
         }
-        Dropped::default()
     }
 
     /// As [`Cache::insert`], of a page that may not be asked for again. Large ones are taken: their reader may give up and leave
     /// them to another.
-    #[must_use]
-    pub fn offer(&mut self, page: Arc<Page>) -> Dropped {
+    pub fn offer(&mut self, page: Arc<Page>) {
         self.offers += 1;
         if self.old.is_empty() || !page.is_leaf() || page.overflow > 0 || self.offers.is_multiple_of(OFFERED) {
             return self.insert(page);
         }
         self.passing = Some(page);
-        Dropped::default()
     }
 
     /// The page's bytes are about to change.
@@ -94,7 +95,7 @@ mod tests {
         if missed {
             let mut bytes = vec![0; SIZE];
             put_header(&mut bytes, id, LEAF, 0, 0);
-            drop(cache.offer(Arc::new(Page::parse(id, bytes.into()).unwrap())));
+            cache.offer(Arc::new(Page::parse(id, bytes.into()).unwrap()));
         }
         missed
     }
@@ -107,6 +108,18 @@ mod tests {
     fn what_fits_is_read_once() {
         let mut cache = Cache::new(200 * SIZE);
         assert_eq!([0..100, 0..100].map(|ids| count_misses(&mut cache, ids)), [100, 0]);
+    }
+
+    #[test]
+    fn pages_are_freed_one_by_one_and_the_budget_holds() {
+        let (mut cache, mut before) = (Cache::new(200 * SIZE), 0);
+        for id in 0..5000 {
+            misses(&mut cache, id);
+            let held = cache.young.len() + cache.old.len() + cache.retired.len();
+            assert!((before..=202).contains(&held), "{held} pages after {before}");
+            before = held;
+        }
+        assert_eq!(before, 202);
     }
 
     #[test]

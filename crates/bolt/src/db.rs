@@ -331,8 +331,7 @@ impl Inner {
         match bytes {
             Ok(bytes) => {
                 let page = Arc::new(Page::parse(id, bytes)?);
-                let dropped = self.cache().offer(page.clone());
-                drop(dropped);
+                self.cache().offer(page.clone());
                 Ok(page)
             }
             Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::WouldBlock => Err(Error::NotInMemory),
@@ -341,13 +340,11 @@ impl Inner {
     }
 
     fn cached(&self, id: u64) -> Option<Arc<Page>> {
-        let found = self.cache().find(id);
-        found.map(|(page, _dropped)| page)
+        self.cache().find(id)
     }
 
     fn keep(&self, page: &Arc<Page>) {
-        let dropped = self.cache().insert(page.clone());
-        drop(dropped);
+        self.cache().insert(page.clone());
     }
 
     fn read(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {

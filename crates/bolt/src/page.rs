@@ -10,6 +10,7 @@
 
 use crate::Error;
 use bytes::Bytes;
+use std::cmp::Ordering;
 
 pub(crate) const HEADER: usize = 16;
 pub(crate) const ELEMENT: usize = 16;
@@ -156,6 +157,14 @@ fn extent(b: &[u8], leaf: bool, i: usize) -> (usize, usize, usize) {
     }
 }
 
+/// The order of bytes. Revisions mostly differ in their first eight, which takes no call of `memcmp`.
+fn compare(a: &[u8], b: &[u8]) -> Ordering {
+    match a.first_chunk().zip(b.first_chunk()) {
+        Some((x, y)) if x != y => u64::from_be_bytes(*x).cmp(&u64::from_be_bytes(*y)),
+        _ => a.cmp(b),
+    }
+}
+
 /// Refuses more overflow pages than the elements ask for; `b` must hold all those, and need not hold more.
 ///
 /// bbolt takes the pages that a node's bytes need; old versions took one more when those filled the last one.
@@ -194,7 +203,7 @@ impl Page {
                 return Err(Error::corrupt(self.id, at, format!("element {i} points outside the page")));
             }
             let key = &self.bytes[start..start + klen];
-            if before.replace(key).is_some_and(|before| before >= key) {
+            if before.replace(key).is_some_and(|before| compare(before, key).is_ge()) {
                 return Err(Error::corrupt(self.id, at, format!("key {i} is not above the one before")));
             }
         }
@@ -247,10 +256,10 @@ impl Page {
         let (mut low, mut high) = (0, self.count);
         while low < high {
             let mid = low + (high - low) / 2;
-            match self.key_slice(mid).cmp(key) {
-                std::cmp::Ordering::Equal => return Ok(mid),
-                std::cmp::Ordering::Less => low = mid + 1,
-                std::cmp::Ordering::Greater => high = mid,
+            match compare(self.key_slice(mid), key) {
+                Ordering::Equal => return Ok(mid),
+                Ordering::Less => low = mid + 1,
+                Ordering::Greater => high = mid,
             }
         }
         Err(low)

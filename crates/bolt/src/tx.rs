@@ -70,7 +70,11 @@ impl Pages {
 
     /// Decodes a page that will be written anew elsewhere.
     pub fn take(&mut self, id: u64) -> Result<Node, Error> {
-        let page = self.db.page(id, self.hwm)?;
+        let page = self.db.page_in_passing(id, self.hwm)?;
+        if page.is_leaf() {
+            // Only older views may still ask for it: writing must not fill the cache.
+            self.db.forget(id);
+        }
         self.free.free_later(id, 1 + u64::from(page.overflow));
         Ok(Node::decode(&page))
     }

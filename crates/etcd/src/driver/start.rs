@@ -34,8 +34,8 @@ const CHECKPOINT_MS: u64 = 5_000;
 /// Changes that may wait for a slow disk, or for a defragmentation; beyond it clients are told that there are too many
 /// requests. Bytes.
 pub(super) const UNWRITTEN_BYTES: usize = 512 << 20;
-/// Page cache budget, bytes. Pages that it lacks are mostly in the kernel's, a microsecond away.
-const PAGE_CACHE_BYTES: usize = 8 << 20;
+/// Page cache budget, bytes; only reads of keys fill it. Pages that it lacks are mostly in the kernel's, some microseconds away.
+const PAGE_CACHE_BYTES: usize = 96 << 20;
 /// Threads for lists, and as many for single keys: one for each processor, but not more.
 const READER_THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 
