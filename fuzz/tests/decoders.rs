@@ -64,6 +64,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("raft/raw_node.rs::read_index", "the bytes are this member's own context"),
     ("bolt/node.rs::words", "writes"),
     ("store/applied.rs::load_all", "puts an order to calls of load_at"),
+    ("store/watch/burst.rs::to_vec", "the bytes are those that its own encoder wrote, and were only in memory"),
     ("etcdctl/output/json.rs::base64", "writes"),
     ("bolt/tx.rs::bucket", "the name is the caller's; the pages are read by bolt/page.rs"),
     ("bolt/tx.rs::take", "takes a page that bolt/page.rs has read"),

@@ -21,7 +21,7 @@ use tonic::{Code, Status};
 pub(crate) const TOGETHER: usize = 32 << 10;
 
 /// Bytes that are handed to the connection at once: other calls of the thread get their turn in between.
-const PIECE: usize = 64 << 10;
+pub(crate) const PIECE: usize = 64 << 10;
 /// Bytes of a unary answer above which it gives way to calls: more than the largest value has, unless the operator allows larger ones.
 const LONG: usize = 2 << 20;
 /// Bytes of a message at most: grpc-go's clients and servers take no more.
@@ -106,13 +106,19 @@ pub(crate) fn append(out: &mut Vec<u8>, message: &impl Message, gzip: bool) -> R
 
 /// The same of a message whose fields are encoded already.
 pub(crate) fn append_pieces(out: &mut Vec<u8>, pieces: &[&[u8]], gzip: bool) -> Result<(), Status> {
-    let length = pieces.iter().map(|piece| piece.len()).sum();
+    let length: usize = pieces.iter().map(|piece| piece.len()).sum();
     if gzip && length > 0 {
         return append_packed(out, &pieces.concat());
     }
     out.reserve(PREFIX + length);
+    append_begin(out, pieces, 0)
+}
+
+/// Adds the prefix and the first pieces of a message that is not packed, and of which so many bytes follow.
+pub(crate) fn append_begin(out: &mut Vec<u8>, pieces: &[&[u8]], rest: usize) -> Result<(), Status> {
+    let length = sendable(pieces.iter().map(|piece| piece.len()).sum::<usize>() + rest)?;
     out.put_u8(0);
-    out.put_u32(sendable(length)?);
+    out.put_u32(length);
     pieces.iter().for_each(|piece| out.extend_from_slice(piece));
     Ok(())
 }
@@ -293,6 +299,8 @@ pub(crate) struct Streamed<S, T> {
     append: Append<T>,
     /// What was there when the head went.
     data: Vec<u8>,
+    /// The end of the last message in `data`, where that was too long to be copied.
+    rest: Bytes,
     /// Bytes that were gathered last time: room for as many is taken at once, when there is something for it.
     usual: usize,
     /// What is being handed to the connection.
@@ -307,8 +315,8 @@ pub(crate) struct Streamed<S, T> {
     counted: Option<Counted>,
 }
 
-/// Adds a message with its prefix; the flag asks for gzip.
-type Append<T> = fn(&T, &mut Vec<u8>, bool) -> Result<(), Status>;
+/// Adds a message with its prefix, but for the end of it that it answers; the flag asks for gzip.
+type Append<T> = fn(&T, &mut Vec<u8>, bool) -> Result<Bytes, Status>;
 
 enum Phase<S> {
     Flowing(S),
@@ -328,7 +336,12 @@ where
 
     /// A body that knows from `soon` when an answer is on its way.
     pub fn answering(messages: S, soon: fn(&S) -> bool, terms: Terms) -> Body {
-        Streamed::appending(messages, |message, out, gzip| append(out, message, gzip), soon, terms)
+        Streamed::appending(
+            messages,
+            |message, out, gzip| append(out, message, gzip).map(|()| Bytes::new()),
+            soon,
+            terms,
+        )
     }
 }
 
@@ -345,6 +358,7 @@ where
             phase,
             append,
             data: Vec::new(),
+            rest: Bytes::new(),
             usual: 0,
             sending: Bytes::new(),
             courtesy: Courtesy::default(),
@@ -359,7 +373,9 @@ where
     /// Gathers what is there, or learns the end.
     fn advance(&mut self, cx: &mut Context<'_>) -> Result<(), Waits> {
         let Phase::Flowing(messages) = &mut self.phase else { return Ok(()) };
-        if let Poll::Ready(why) = gather(messages, self.append, (&mut self.data, self.usual), self.gzip, cx) {
+        if let Poll::Ready(why) =
+            gather(messages, self.append, (&mut self.data, &mut self.rest, self.usual), self.gzip, cx)
+        {
             self.phase = Phase::Ended(why);
             return Ok(());
         }
@@ -412,7 +428,9 @@ where
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
-        if !self.sending.is_empty() {
+        if self.sending.is_empty() && self.data.is_empty() && !self.rest.is_empty() {
+            self.sending = std::mem::take(&mut self.rest);
+        } else if !self.sending.is_empty() {
             ready!(self.courtesy.poll_turn(cx));
         } else if self.data.is_empty() && self.advance(cx).is_err() {
             return Poll::Pending;
@@ -451,19 +469,20 @@ fn tally(mut framed: &[u8]) -> (u64, u64) {
 fn gather<S, T>(
     messages: &mut S,
     append: Append<T>,
-    (data, usual): (&mut Vec<u8>, usize),
+    (data, rest, usual): (&mut Vec<u8>, &mut Bytes, usize),
     gzip: bool,
     cx: &mut Context<'_>,
 ) -> Poll<Status>
 where
     S: Stream<Item = Result<T, Status>> + Unpin,
 {
-    while data.len() < TOGETHER {
+    while data.len() < TOGETHER && rest.is_empty() {
         match ready!(Pin::new(&mut *messages).poll_next(cx)) {
             Some(Ok(message)) => {
                 data.reserve(usual.saturating_sub(data.len()));
-                if let Err(why) = append(&message, data, gzip) {
-                    return Poll::Ready(why);
+                match append(&message, data, gzip) {
+                    Ok(end) => *rest = end,
+                    Err(why) => return Poll::Ready(why),
                 }
                 // Packing takes its time, and what it makes says nothing of how much that was.
                 if gzip {

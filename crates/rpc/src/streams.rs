@@ -1,10 +1,11 @@
 //! What flows out of streamed calls: how each kind of stream ends, and grpc-go's texts for requests that can't be read.
 
-use crate::answers::{TOGETHER, append, append_pieces};
+use crate::answers::{PIECE, TOGETHER, append, append_begin, append_pieces};
 use crate::backend::{Pieces, Told};
 use crate::messages::{Messages, PREFIX, Unread};
 use crate::services::status;
 use api::pb::etcdserverpb as pb;
+use bytes::Bytes;
 use prost::{DecodeError, Message as _};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -71,16 +72,19 @@ pub(crate) enum Responses {
     Parts(Parts),
 }
 
+/// Numbers of a `WatchResponse`'s fields.
+const HEADER: u32 = 1;
+const WATCH_ID: u32 = 2;
 /// Bytes of the field `watch_id` at most.
 const ID_MAX: usize = 11;
 /// … and of the field `header`: a tag, a length, four such numbers.
 const HEADER_MAX: usize = 2 + 4 * ID_MAX;
 
 impl Responses {
-    /// Adds them with their prefixes.
-    pub fn append(&self, out: &mut Vec<u8>, gzip: bool) -> Result<(), Status> {
+    /// Adds them with their prefixes, but for the end of the last that it answers.
+    pub fn append(&self, out: &mut Vec<u8>, gzip: bool) -> Result<Bytes, Status> {
         match self {
-            Responses::One(response) => append(out, response, gzip),
+            Responses::One(response) => append(out, response, gzip).map(|()| Bytes::new()),
             Responses::Parts(parts) => parts.append(out, gzip),
         }
     }
@@ -96,23 +100,24 @@ impl Parts {
         PREFIX + HEADER_MAX + ID_MAX + self.burst.events.encoded().len()
     }
 
-    fn append(&self, out: &mut Vec<u8>, gzip: bool) -> Result<(), Status> {
-        const HEADER: u32 = 1;
-        const WATCH_ID: u32 = 2;
+    fn append(&self, out: &mut Vec<u8>, gzip: bool) -> Result<Bytes, Status> {
+        let events = self.burst.events.encoded();
+        let (mut header, mut id) = ([0; HEADER_MAX], [0; ID_MAX]);
+        let header = field(&mut header, |room| prost::encoding::message::encode(HEADER, &self.burst.header, room));
+        // Fields in the order of their numbers, as everyone encodes them.
+        if let [watch_id] = self.watch_ids()
+            && events.len() > PIECE
+            && !gzip
+        {
+            return append_begin(out, &[header, id_field(&mut id, *watch_id)], events.len()).map(|()| events.clone());
+        }
         if !gzip {
             out.reserve(self.watch_ids().len() * self.each());
         }
-        let (mut header, mut id) = ([0; HEADER_MAX], [0; ID_MAX]);
-        let header = field(&mut header, |room| prost::encoding::message::encode(HEADER, &self.burst.header, room));
         for watch_id in self.watch_ids() {
-            let id = match watch_id {
-                0 => &[],
-                _ => field(&mut id, |room| prost::encoding::int64::encode(WATCH_ID, watch_id, room)),
-            };
-            // Fields in the order of their numbers, as everyone encodes them.
-            append_pieces(out, &[header, id, self.burst.events.encoded()], gzip)?;
+            append_pieces(out, &[header, id_field(&mut id, *watch_id), events], gzip)?;
         }
-        Ok(())
+        Ok(Bytes::new())
     }
 
     /// The first of them, as many as go out together; `None` where that is all.
@@ -125,6 +130,13 @@ impl Parts {
         let burst = Burst { header, watch_ids: self.watch_ids()[..count].to_vec(), events };
         self.told += count;
         Some(Parts { burst, told: 0 })
+    }
+}
+
+fn id_field(room: &mut [u8; ID_MAX], watch_id: i64) -> &[u8] {
+    match watch_id {
+        0 => &[],
+        _ => field(room, |room| prost::encoding::int64::encode(WATCH_ID, &watch_id, room)),
     }
 }
 
@@ -319,7 +331,8 @@ mod tests {
 
     #[tokio::test]
     async fn the_responses_of_a_burst_are_what_each_would_be_alone() {
-        for (value, gzip, turns) in [(1, false, 1), (1, true, 1), (TOGETHER / 2, false, 3), (TOGETHER * 2, true, 3)] {
+        let long = [(TOGETHER / 2, false, 3), (PIECE, true, 3), (PIECE, false, 3)];
+        for (value, gzip, turns) in [(1, false, 1), (1, true, 1)].into_iter().chain(long) {
             let (burst, whole) = a_burst(value);
             let ids: Vec<_> = whole.iter().map(|r| (r.watch_id, r.events.len())).collect();
             assert_eq!(ids, [(0, 1), (1, 1), (2, 1)]);
@@ -331,7 +344,9 @@ mod tests {
             let (mut ours, mut theirs) = (Vec::new(), Vec::new());
             for turn in 1..=turns {
                 let parts = watching.next().await.unwrap().unwrap_or_else(|e| unreachable!("{e}"));
-                parts.append(&mut ours, gzip).unwrap();
+                let rest = parts.append(&mut ours, gzip).unwrap();
+                assert_eq!(rest.len() > PIECE, value == PIECE && !gzip, "only long events go uncopied");
+                ours.extend(rest);
                 assert_eq!(taken.load(Ordering::Relaxed), whole.len() * turn / turns);
             }
             whole.iter().for_each(|whole| append(&mut theirs, whole, gzip).unwrap());

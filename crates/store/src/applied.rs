@@ -5,7 +5,7 @@ use crate::encoded::{Encoder, Ranged};
 use crate::index::{Item, KeyIndex, Rev, Span};
 use crate::members::{Downgrade, Member};
 use crate::tree::{Strings, Tree, Weigh};
-use crate::{Change, Error, Event, History, Prev};
+use crate::{Error, Event, History, Prev, Visit};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use api::raft::ConfState;
@@ -213,7 +213,7 @@ impl Applied {
         if r.count_only {
             return true;
         }
-        let limit = usize::try_from(r.limit).ok().filter(|limit| plain && *limit > 0).unwrap_or(usize::MAX);
+        let limit = limit(r).filter(|_| plain).unwrap_or(usize::MAX);
         // One live key beyond the limit is looked for: that is how `more` is known.
         let mut wanted = limit.saturating_add(1);
         for (looked, (_, history)) in self.keys.all(span).enumerate() {
@@ -743,47 +743,27 @@ impl History for Applied {
         self.compact_revision
     }
 
-    fn changes(
-        &self,
-        from: i64,
-        to: i64,
-        max_revisions: usize,
-        max_bytes: usize,
-        pace: Pace<'_>,
-    ) -> Result<(Vec<Change>, i64), Error> {
-        let mut changes: Vec<Change> = Vec::new();
-        let mut events: Vec<Event> = Vec::new();
-        let (mut main, mut bytes) = (0, 0);
+    fn scan(&self, from: i64, to: i64, max_revisions: usize, max_bytes: usize, visit: Visit<'_>) -> Result<i64, Error> {
+        let (mut main, mut count, mut bytes) = (0, 0, 0);
         let mut revisions = self.backend.revisions(Rev { main: from, sub: 0 })?;
-        let flush = |events: &mut Vec<Event>, changes: &mut Vec<Change>, main| {
-            if !events.is_empty() {
-                changes.push(Change { revision: main, events: std::mem::take(events).into() });
-            }
-        };
         while let Some((rev, tombstone, value)) = revisions.advance()? {
             if rev.main > to {
                 break;
             }
             if rev.main != main {
-                flush(&mut events, &mut changes, main);
-                if changes.len() >= max_revisions || bytes > max_bytes {
-                    let covered = main;
-                    return Ok((changes, covered));
+                if count >= max_revisions || bytes > max_bytes {
+                    return Ok(main);
                 }
-                main = rev.main;
+                (main, count) = (rev.main, count + 1);
             }
             bytes += value.len();
-            pace(value.len());
-            let mut kv = decode_kv(&value)?;
-            kv.mod_revision = rev.main;
-            let kv = Arc::new(kv);
-            events.push(match tombstone {
+            let kv = Arc::new(KeyValue { mod_revision: rev.main, ..decode_kv(&value)? });
+            visit(match tombstone {
                 true => Event::Delete { kv, prev: Prev::Unknown },
                 false => Event::Put { kv, prev: Prev::Unknown },
-            });
+            })?;
         }
-        flush(&mut events, &mut changes, main);
-        Ok((changes, to))
+        Ok(to)
     }
 
     fn value_at(&self, key: &[u8], revision: i64) -> Result<Option<Arc<KeyValue>>, Error> {
@@ -792,7 +772,11 @@ impl History for Applied {
         }
         let key = Bytes::copy_from_slice(key);
         match self.keys.get(&key).and_then(|h| h.at(revision)) {
-            Some(item) if item.version > 0 => Ok(Some(Arc::new(load(&self.backend, &item)?))),
+            // Who catches up asks for each old value once: they stay out of the page cache.
+            Some(item) if item.version > 0 => {
+                let record = self.backend.passing()?.put_record(item.rev)?;
+                Ok(Some(Arc::new(decode_kv(&record.ok_or_else(|| not_stored(item.rev))?)?)))
+            }
             _ => Ok(None),
         }
     }

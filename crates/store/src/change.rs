@@ -1,5 +1,6 @@
 //! What one revision changed: the value that apply publishes and that watchers are served from.
 
+use crate::Error;
 use api::pb::mvccpb::KeyValue;
 use std::sync::Arc;
 
@@ -43,6 +44,17 @@ pub struct Change {
     pub events: Arc<[Event]>,
 }
 
+impl Change {
+    /// Events in their order, by revision.
+    pub fn all_of(events: &[Event], pace: bolt::Pace<'_>) -> Vec<Change> {
+        let revisions = events.chunk_by(|a, b| a.kv().mod_revision == b.kv().mod_revision).inspect(|_| pace(0));
+        revisions.map(|events| Change { revision: events[0].kv().mod_revision, events: events.into() }).collect()
+    }
+}
+
+/// Is shown one event after the other.
+pub type Visit<'a> = &'a mut dyn FnMut(Event) -> Result<(), Error>;
+
 /// The key's value at a revision, and the changes of past revisions: what catching up needs. Implemented by
 /// `Applied`, and by models in tests.
 pub trait History: Send + Sync {
@@ -50,17 +62,24 @@ pub trait History: Send + Sync {
     fn revision(&self) -> i64;
     /// Revisions up to this one may miss changes; -1 when nothing was compacted.
     fn compact_revision(&self) -> i64;
-    /// Changes of revisions in `[from, to]`, ascending, at most `max_revisions` of them and ending early once
-    /// `max_bytes` of keys and values are gathered (at least one revision is returned if there is one). The second
-    /// value is the revision up to which the range is covered (`to` when complete).
-    fn changes(
-        &self,
-        from: i64,
-        to: i64,
-        max_revisions: usize,
-        max_bytes: usize,
-        pace: bolt::Pace<'_>,
-    ) -> Result<(Vec<Change>, i64), crate::Error>;
+    /// Shows the events of revisions in `[from, to]` in their order: those of at most `max_revisions`, and of no further revision
+    /// once they took `max_bytes`. Answers the revision up to which the range is covered (`to` when complete).
+    ///
+    /// # Errors
+    /// The page store's, and those of `visit`.
+    fn scan(&self, from: i64, to: i64, max_revisions: usize, max_bytes: usize, visit: Visit<'_>) -> Result<i64, Error>;
+    /// All changes from `from` on, at once.
+    ///
+    /// # Errors
+    /// The page store's.
+    fn changes_since(&self, from: i64) -> Result<Vec<Change>, Error> {
+        let mut events = Vec::new();
+        self.scan(from, self.revision(), usize::MAX, usize::MAX, &mut |event| {
+            events.push(event);
+            Ok(())
+        })?;
+        Ok(Change::all_of(&events, &|_| ()))
+    }
     /// The key's value at `revision` (newest change at or below it); `None` when absent or compacted.
-    fn value_at(&self, key: &[u8], revision: i64) -> Result<Option<Arc<KeyValue>>, crate::Error>;
+    fn value_at(&self, key: &[u8], revision: i64) -> Result<Option<Arc<KeyValue>>, Error>;
 }

@@ -38,7 +38,7 @@ pub use apply::{Applying, ApplyingConf, Effect, Reply};
 pub use apply::{is_v2, oldest_reader};
 pub use backend::Patience;
 pub use bolt::{Image, Pace};
-pub use change::{Change, Event, History, Prev};
+pub use change::{Change, Event, History, Prev, Visit};
 pub use counts::{Counts, Kind, TTL_BOUNDS};
 pub use encoded::{EncodedRange, Ranged};
 pub use error::Error;

@@ -72,7 +72,7 @@ fn a_key_that_comes_back_meanwhile_leaves_no_record_of_its_former_life() {
     world.store.compaction_step(1000, 1000).unwrap();
     world.put("k", "v").unwrap();
     while !world.store.compaction_step(1000, 1000).unwrap().done {}
-    let (changes, _) = world.publish().0.changes(1, 5, 10, 1000, &|_| ()).unwrap();
+    let changes = world.publish().0.changes_since(1).unwrap();
     assert_eq!(changes.iter().map(|c| c.revision).collect::<Vec<_>>(), [4, 5]);
 }
 

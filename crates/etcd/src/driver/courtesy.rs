@@ -84,22 +84,28 @@ impl Seen {
         Seen { count: calls.count.load(Ordering::Relaxed), at: None }
     }
 
-    /// How long to sleep after a stretch of work that ends `now`.
-    fn nap(&mut self, worked: Duration, now: Instant, calls: &Calls) -> Duration {
-        self.nap_owing(worked, now, calls, NAP_MAX)
+    /// How long to sleep after a stretch of work that ends `now`, and counts `weight` times against the share.
+    fn nap(&mut self, worked: Duration, weight: u32, now: Instant, calls: &Calls) -> Duration {
+        self.nap_owing(worked, now, calls, || calls.spend(worked * weight, now, NAP_MAX))
     }
 
     /// The same of a thread that any call wakes: others would pay for all that it owes, so it owes one stretch at most.
     pub fn nap_of_the_core(&mut self, worked: Duration, now: Instant, calls: &Calls) -> Duration {
-        self.nap_owing(worked, now, calls, STRETCH * (SHARE - 1))
+        self.nap_owing(worked, now, calls, || calls.spend(worked, now, STRETCH * (SHARE - 1)))
     }
 
-    fn nap_owing(&mut self, worked: Duration, now: Instant, calls: &Calls, ahead: Duration) -> Duration {
+    fn nap_owing(
+        &mut self,
+        worked: Duration,
+        now: Instant,
+        calls: &Calls,
+        owed: impl FnOnce() -> Duration,
+    ) -> Duration {
         let count = calls.count.load(Ordering::Relaxed);
         let lately = self.at.is_some_and(|at| now - at < ABOUT);
         let nap = if count != self.count {
             *self = Seen { count, at: Some(now) };
-            worked.max(calls.spend(worked, now, ahead))
+            worked.max(owed())
         } else if lately {
             worked
         } else {
@@ -116,18 +122,25 @@ pub struct Courtesy {
     /// What the thread had worked when its stretch began.
     since: Cell<Duration>,
     seen: Cell<Seen>,
+    weight: Cell<u32>,
 }
 
 impl Courtesy {
     pub fn new(shared: Arc<Shared>) -> Courtesy {
         let seen = Cell::new(Seen::new(&shared.calls));
-        Courtesy { shared, bytes: Cell::new(0), since: Cell::new(worked()), seen }
+        Courtesy { shared, bytes: Cell::new(0), since: Cell::new(worked()), seen, weight: Cell::new(1) }
     }
 
     /// A piece of work begins.
     pub fn begin(&self) {
         self.bytes.set(0);
         self.since.set(worked());
+        self.weight.set(1);
+    }
+
+    /// This piece of work counts so many times against the share: it makes work for threads that do not give way.
+    pub fn weigh(&self, weight: u32) {
+        self.weight.set(weight);
     }
 
     /// A step of so many bytes was done. May sleep.
@@ -144,7 +157,7 @@ impl Courtesy {
         }
         self.since.set(so_far);
         let mut seen = self.seen.get();
-        std::thread::sleep(seen.nap(stretch, Instant::now(), &self.shared.calls));
+        std::thread::sleep(seen.nap(stretch, self.weight.get(), Instant::now(), &self.shared.calls));
         self.seen.set(seen);
     }
 }
@@ -164,13 +177,22 @@ mod tests {
     #[test]
     fn work_sleeps_the_longer_the_closer_calls_follow_each_other() {
         let (calls, mut seen) = (Calls::new(1), Seen::default());
-        let mut nap = |after| seen.nap(WORK, calls.start + Duration::from_micros(after), &calls);
+        let mut nap = |after| seen.nap(WORK, 1, calls.start + Duration::from_micros(after), &calls);
         assert_eq!(nap(1000), Duration::ZERO, "nobody calls");
         calls.count();
         assert_eq!(nap(1100), WORK * (SHARE - 1));
         // Nothing was done for anybody: he may wait for this processor.
         assert_eq!(nap(5000), WORK);
         assert_eq!(nap(6200), Duration::ZERO, "and then he may not");
+    }
+
+    #[test]
+    fn weight_counts_only_where_processors_are_short() {
+        for (processors, expected) in [(1, WORK * (2 * SHARE - 1)), (64, WORK)] {
+            let calls = Calls::new(processors);
+            calls.count();
+            assert_eq!(Seen::default().nap(WORK, 2, calls.start + WORK, &calls), expected);
+        }
     }
 
     /// Processors' worth that so many threads have beside a stream of calls, if nothing but their naps holds them up.
@@ -181,7 +203,7 @@ mod tests {
         for _ in 0..STRETCHES {
             let (end, seen) = all.iter_mut().min_by_key(|(end, _)| *end).unwrap();
             calls.count();
-            *end += seen.nap(WORK, *end, &calls) + WORK;
+            *end += seen.nap(WORK, 1, *end, &calls) + WORK;
         }
         (WORK * STRETCHES).div_duration_f64(all[0].0 - calls.start)
     }
@@ -206,8 +228,8 @@ mod tests {
             now += 3 * WORK;
             core.nap_of_the_core(3 * WORK, now, &calls);
         }
-        assert_eq!(Seen::default().nap(WORK, now, &calls), WORK * (2 * SHARE - 1));
-        assert_eq!(Seen::new(&calls).nap(WORK, now, &calls), Duration::ZERO, "those calls were before its time");
+        assert_eq!(Seen::default().nap(WORK, 1, now, &calls), WORK * (2 * SHARE - 1));
+        assert_eq!(Seen::new(&calls).nap(WORK, 1, now, &calls), Duration::ZERO, "those calls were before its time");
     }
 
     #[test]

@@ -32,6 +32,8 @@ const PACE_MS: u64 = 10;
 const IDLE_MS: u64 = 50;
 /// … and when there are no streams.
 const ASLEEP: Duration = Duration::from_secs(3600);
+/// While nobody waits for changes, they gather so long: to be woken for each takes a twentieth of a processor.
+const DOZE: Duration = Duration::from_millis(2);
 /// Inputs handled before outboxes are looked at again.
 const BATCH_MAX: usize = 1024;
 /// Room in a stream's channel: the hub keeps to [`OUTBOX_MAX`] places for events, answers to requests come on top.
@@ -335,9 +337,12 @@ impl Runner {
     /// Until something comes, or it is time to look at streams.
     fn sleep(&self) -> Option<Message> {
         let message = self.inputs.recv_timeout(self.pace()).ok()?;
-        // The answers to these changes have woken a network thread, too. Where both want one processor, answers go first.
         if let Message::Published { .. } = message {
-            std::thread::yield_now();
+            match self.hub.only_waits_for_history() {
+                true => std::thread::sleep(DOZE),
+                // The answers to these changes have woken a network thread, too. Where both want one processor, answers go first.
+                false => std::thread::yield_now(),
+            }
         }
         Some(message)
     }

@@ -39,6 +39,8 @@ const STALL_MAX: Duration = Duration::from_secs(300);
 const STALL_PACE: Duration = Duration::from_millis(2);
 /// … and so many times until it looks what it keeps from others.
 const STALL_LOOK: u32 = 250;
+/// What is read of history, the hub and a network thread have to pass on: all three together keep to the share of long work.
+const HISTORY_WEIGHT: u32 = 3;
 
 /// One read.
 #[derive(Debug)]
@@ -213,7 +215,8 @@ fn look(shared: &Shared, job: Job, courtesy: &Courtesy) {
         }
         Job::Snapshot { ticket } => ticket.answer(Err(api::Error::Other("not a snapshot stream".into()))),
         Job::History { job, reply } => {
-            let result: HistoryResult = match job.run_paced(&*applied, pace) {
+            courtesy.weigh(HISTORY_WEIGHT);
+            let result: HistoryResult = match job.run_paced(&*applied, pace, &|| shared.applied.load().revision()) {
                 Ok(result) => result,
                 Err(e) => die(&server::Fatal::new(e.to_string())),
             };

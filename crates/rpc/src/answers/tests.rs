@@ -145,3 +145,19 @@ async fn long_answers_and_large_messages_of_streams_wait_for_their_turns() {
         assert_eq!(pauses(body).await, expected, "{value} bytes");
     }
 }
+
+#[tokio::test]
+async fn an_end_that_was_not_copied_comes_after_its_beginning_and_before_the_next_message() {
+    let values = [3, 2 * PIECE + 1, 4, PIECE + 1, PIECE + 2].map(|bytes| Bytes::from(vec![bytes as u8; bytes]));
+    let uncopied: Append<Bytes> = |value, out, _| match value.len() > PIECE {
+        true => append_begin(out, &[b"head"], value.len()).map(|()| value.clone()),
+        false => append_pieces(out, &[b"head", value], false).map(|()| Bytes::new()),
+    };
+    let body =
+        Streamed::appending(tokio_stream::iter(values.clone().map(Ok)), uncopied, |_| false, terms(false, never()));
+    let (frames, mut whole) = (all(body).await, Vec::new());
+    values.iter().for_each(|value| append_pieces(&mut whole, &[b"head", value], false).unwrap());
+    assert!(frames.iter().flatten().flatten().eq(&whole));
+    assert!(frames.iter().flatten().any(|frame| frame.as_ptr() == values[1].as_ptr()));
+    assert_eq!(told(frames.last().unwrap().as_ref().unwrap_err()), ("0", None));
+}

@@ -103,8 +103,8 @@ impl World {
         let mut outputs = Vec::new();
         member.take_outputs(&mut outputs);
         let first = (self.model.revision + 1).max(applied.compact_revision() + 1);
-        let changes = match applied.changes(first, applied.revision(), usize::MAX, usize::MAX, &|_| ()) {
-            Ok((changes, _)) => changes.into_iter().map(|c| (c.revision, c)).collect(),
+        let changes = match applied.changes_since(first) {
+            Ok(changes) => changes.into_iter().map(|c| (c.revision, c)).collect(),
             // The disk crashed again.
             Err(e) => return self.died(&server::Fatal::new(e.to_string())),
         };

@@ -1,13 +1,17 @@
 //! Reading the past for watchers that are behind: one scan serves many.
 
+use super::burst::Encoder;
 use super::hub::WatcherId;
 use super::stream::Sight;
 use super::{BYTES_PER_READ, Events, REVISIONS_PER_READ};
 use crate::{Change, Error, Event, History, Pace, Prev};
+use std::cell::Cell;
 use std::sync::Arc;
 
 /// What finding a previous value costs, as bytes: a page.
 const FIND: usize = 4 << 10;
+/// Revisions that the present may gain on a read before that hurries: the first one that is read may be a large one.
+const HEAD_START: i64 = 8;
 
 /// A read for a reader thread.
 #[derive(Clone, Debug, PartialEq)]
@@ -17,16 +21,20 @@ pub struct HistoryJob {
     /// Some watcher wants previous values.
     pub(super) prev: bool,
     /// The first watcher's. Only one: whether the others' streams still have room, the hub knows.
-    pub(super) sight: Option<Sight>,
+    pub(super) sight: Sight,
+    /// All of them begin at `from`, and have that sight.
+    pub(super) alike: bool,
 }
 
 /// What a read found.
 #[derive(Clone, Debug)]
 pub struct HistoryResult {
     pub(super) watchers: Vec<WatcherId>,
+    /// Empty where `seen` serves all watchers.
     pub(super) changes: Vec<Change>,
     /// All of them as the first watcher sees them, encoded: neither the hub nor a network thread has time to spare.
-    pub(super) seen: Option<(Sight, Arc<Events>)>,
+    pub(super) seen: Arc<Events>,
+    pub(super) sight: Sight,
     /// The changes are complete up to here.
     pub(super) covered: i64,
     /// The state's revision when it was read.
@@ -40,40 +48,57 @@ impl HistoryJob {
     /// # Errors
     /// The page store failed.
     pub fn run(self, history: &dyn History) -> Result<HistoryResult, Error> {
-        self.run_paced(history, &|_| ())
+        self.run_paced(history, &|_| (), &|| history.revision())
     }
 
-    /// The same, at the pace of others.
+    /// The same, at the pace of others, as long as it is twice as fast as the `present` revision: a watcher that loses ground never
+    /// catches up, and ends at the next compaction.
     ///
     /// # Errors
     /// The page store failed.
-    pub fn run_paced(self, history: &dyn History, pace: Pace<'_>) -> Result<HistoryResult, Error> {
+    pub fn run_paced(
+        self,
+        history: &dyn History,
+        pace: Pace<'_>,
+        present: &dyn Fn() -> i64,
+    ) -> Result<HistoryResult, Error> {
         let (revision, compact_revision) = (history.revision(), history.compact_revision());
         let from = self.from.max(compact_revision);
-        let (mut changes, covered) = match from <= revision {
-            true => history.changes(from, revision, REVISIONS_PER_READ, BYTES_PER_READ, pace)?,
-            false => (Vec::new(), revision),
-        };
-        if self.prev {
-            for change in &mut changes {
-                let events =
-                    change.events.iter().map(|e| with_prev(history, e, pace)).collect::<Result<Vec<_>, _>>()?;
-                change.events = events.into();
+        let reached = Cell::new(from);
+        let pace: Pace<'_> = &|bytes| {
+            if present() - revision <= (reached.get() - from) / 2 + HEAD_START {
+                pace(bytes);
             }
-        }
-        let seen = self.sight.and_then(|sight| {
-            let events = sight.past(&changes, pace)?;
-            events.encode(pace);
-            Some((sight, events))
-        });
-        Ok(HistoryResult { watchers: self.watchers, changes, seen, covered, revision, compact_revision })
+        };
+        let (mut seen, mut for_others) = (Encoder::default(), Vec::new());
+        let mut visit = |event: Event| {
+            reached.set(event.kv().mod_revision);
+            pace(event.kv().key.len() + event.kv().value.len());
+            let is_seen = self.sight.wants(&event);
+            if self.alike && !is_seen {
+                return Ok(());
+            }
+            let event = if self.prev { with_prev(history, event, pace)? } else { event };
+            if is_seen {
+                seen.push(&self.sight.present(&event).expect("previous values were looked for, if it wants them"));
+            }
+            for_others.extend((!self.alike).then_some(event));
+            Ok(())
+        };
+        let covered = match from <= revision {
+            true => history.scan(from, revision, REVISIONS_PER_READ, BYTES_PER_READ, &mut visit)?,
+            false => revision,
+        };
+        let (changes, seen) = (Change::all_of(&for_others, pace), seen.finish());
+        let HistoryJob { watchers, sight, .. } = self;
+        Ok(HistoryResult { watchers, changes, seen, sight, covered, revision, compact_revision })
     }
 }
 
-fn with_prev(history: &dyn History, event: &Event, pace: Pace<'_>) -> Result<Event, Error> {
+fn with_prev(history: &dyn History, event: Event, pace: Pace<'_>) -> Result<Event, Error> {
     let kv = event.kv();
     if *event.prev() != Prev::Unknown {
-        return Ok(event.clone());
+        return Ok(event);
     }
     let created = matches!(event, Event::Put { .. }) && kv.create_revision == kv.mod_revision;
     // As Go, which asks for nothing when a put made the key, even if one revision ago it had been there, too: a
@@ -84,7 +109,7 @@ fn with_prev(history: &dyn History, event: &Event, pace: Pace<'_>) -> Result<Eve
     };
     pace(FIND);
     Ok(match event {
-        Event::Put { .. } => Event::Put { kv: Arc::clone(kv), prev },
-        Event::Delete { .. } => Event::Delete { kv: Arc::clone(kv), prev },
+        Event::Put { kv, .. } => Event::Put { kv, prev },
+        Event::Delete { kv, .. } => Event::Delete { kv, prev },
     })
 }

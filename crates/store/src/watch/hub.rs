@@ -143,6 +143,7 @@ pub struct Hub {
     index: Index,
     behind: Laggards,
     reading: bool,
+    watchers: usize,
     prev_watchers: usize,
     events: u64,
     visits: u64,
@@ -159,6 +160,7 @@ impl Hub {
             index: Index::default(),
             behind: Laggards::default(),
             reading: false,
+            watchers: 0,
             prev_watchers: 0,
             events: 0,
             visits: 0,
@@ -175,11 +177,16 @@ impl Hub {
         self.behind.len() > 0
     }
 
+    /// Whether all watchers are behind, and some of the past is being read: nobody waits for changes.
+    pub fn only_waits_for_history(&self) -> bool {
+        self.reading && self.behind.len() == self.watchers
+    }
+
     /// The numbers at this moment.
     pub fn counts(&self) -> Counts {
         Counts {
             streams: self.streams.len(),
-            watchers: self.streams.values().map(|s| s.watchers.len()).sum(),
+            watchers: self.watchers,
             slow: self.behind.len(),
             events: self.events,
             visits: self.visits,
@@ -285,6 +292,7 @@ impl Hub {
         let synced = r.start_revision == 0 || r.start_revision > revision;
         let next = if r.start_revision == 0 { revision + 1 } else { r.start_revision };
         self.index.insert(&key, &end, (stream, id));
+        self.watchers += 1;
         s.watchers.insert(id, Watcher::new(r, key, end, next, synced));
         if !synced {
             self.behind.insert((next, (stream, id)));
@@ -317,6 +325,7 @@ impl Hub {
     fn remove(&mut self, stream: StreamId, id: i64, out: &mut Vec<Effect>) -> bool {
         let Some(w) = self.streams.get_mut(&stream).and_then(|s| s.watchers.remove(&id)) else { return false };
         self.index.remove(&w.sight.key, &w.sight.end, (stream, id));
+        self.watchers -= 1;
         self.behind.remove((w.next, (stream, id)));
         if w.sight.prev_kv {
             self.prev_watchers -= 1;
@@ -478,23 +487,24 @@ impl Hub {
         }
         let chosen = self.behind.choose(self.revision);
         let Some((from, _)) = chosen.first().copied() else { return };
-        let (mut prev, mut sight) = (false, None);
-        for (_, (stream, id)) in &chosen {
+        let (mut prev, mut sight, mut alike) = (false, None, true);
+        for (next, (stream, id)) in &chosen {
             if let Some(w) = self.streams.get_mut(stream).and_then(|s| s.watchers.get_mut(id)) {
                 w.reading = true;
                 prev |= w.sight.prev_kv;
-                sight.get_or_insert_with(|| w.sight.clone());
+                alike &= *sight.get_or_insert_with(|| w.sight.clone()) == w.sight && *next == from;
             }
         }
+        let sight = sight.expect("laggards are watchers");
         let watchers = chosen.into_iter().map(|(_, watcher)| watcher).collect();
         self.reading = true;
-        out.push(Effect::ReadHistory { job: HistoryJob { watchers, from, prev, sight } });
+        out.push(Effect::ReadHistory { job: HistoryJob { watchers, from, prev, sight, alike } });
     }
 
     fn catch_up(&mut self, read: &HistoryResult, out: &mut Vec<Effect>) {
         self.reading = false;
         let mut given = Given::default();
-        given.lists.extend(read.seen.clone().map(|(sight, events)| ((0, sight), Some(events))));
+        given.lists.insert((0, read.sight.clone()), Some(read.seen.clone()));
         for watcher in &read.watchers {
             self.catch_up_one(*watcher, read, &mut given, out);
         }
@@ -519,7 +529,7 @@ impl Hub {
         let list = given
             .lists
             .entry((first, w.sight.clone()))
-            .or_insert_with(|| w.sight.past(&read.changes[first..], &|_| ()));
+            .or_insert_with(|| w.sight.past(&read.changes[first..]).map(Events::new));
         // A read for others did not look for previous values; it will be read again for this one.
         let Some(events) = list.clone() else { return };
         self.behind.remove((w.next, watcher));

@@ -1,13 +1,12 @@
 //! One stream: its watchers, its outbox, its ticker.
 
-use super::{Events, OUTBOX_BYTES, OUTBOX_MAX};
-use crate::{Change, Event, Pace, Prev};
+use super::{OUTBOX_BYTES, OUTBOX_MAX};
+use crate::{Change, Event, Prev};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb;
 use bytes::Bytes;
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::Arc;
 
 /// One watcher.
 #[derive(Debug)]
@@ -46,7 +45,7 @@ impl Sight {
         }
     }
 
-    fn wants(&self, event: &Event) -> bool {
+    pub fn wants(&self, event: &Event) -> bool {
         self.wants_kind(event) && self.covers(&event.kv().key)
     }
 
@@ -73,10 +72,9 @@ impl Sight {
     }
 
     /// What is seen of past changes; `None` when a wanted previous value was not looked for.
-    pub fn past(&self, changes: &[Change], pace: Pace<'_>) -> Option<Arc<Events>> {
-        let wanted =
-            changes.iter().flat_map(|c| c.events.iter()).inspect(|_| pace(0)).filter(|event| self.wants(event));
-        wanted.map(|event| self.present(event)).collect::<Option<_>>().map(Events::new)
+    pub fn past(&self, changes: &[Change]) -> Option<Vec<mvccpb::Event>> {
+        let wanted = changes.iter().flat_map(|c| c.events.iter()).filter(|event| self.wants(event));
+        wanted.map(|event| self.present(event)).collect()
     }
 }
 

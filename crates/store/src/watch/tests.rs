@@ -6,11 +6,14 @@ use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
 use pb::watch_request::RequestUnion;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 #[derive(Default)]
 struct Past {
     changes: Vec<Change>,
     compacted: i64,
+    /// Values that were asked for.
+    looked_up: AtomicUsize,
 }
 
 impl Past {
@@ -23,6 +26,13 @@ impl Past {
     }
 }
 
+/// Seven revisions at a time, so that short histories take several reads.
+pub(super) fn scan(changes: &[Change], from: i64, to: i64, visit: crate::Visit<'_>) -> Result<i64, crate::Error> {
+    let found: Vec<_> = changes.iter().filter(|c| (from..=to).contains(&c.revision)).take(7).collect();
+    found.iter().flat_map(|c| c.events.iter().cloned()).try_for_each(visit)?;
+    Ok(found.get(6).map_or(to, |last| last.revision))
+}
+
 impl History for Past {
     fn revision(&self) -> i64 {
         self.changes.len() as i64 + 1
@@ -30,20 +40,11 @@ impl History for Past {
     fn compact_revision(&self) -> i64 {
         self.compacted
     }
-    fn changes(
-        &self,
-        from: i64,
-        to: i64,
-        max: usize,
-        _bytes: usize,
-        _: crate::Pace<'_>,
-    ) -> Result<(Vec<Change>, i64), crate::Error> {
-        let inside = self.changes.iter().filter(|c| c.revision >= from && c.revision <= to);
-        let found: Vec<Change> = inside.take(max.min(7)).cloned().collect();
-        let covered = if found.len() == 7 { found[6].revision } else { to };
-        Ok((found, covered))
+    fn scan(&self, from: i64, to: i64, _: usize, _: usize, visit: crate::Visit<'_>) -> Result<i64, crate::Error> {
+        scan(&self.changes, from, to, visit)
     }
     fn value_at(&self, _key: &[u8], _revision: i64) -> Result<Option<Arc<KeyValue>>, crate::Error> {
+        self.looked_up.fetch_add(1, Ordering::Relaxed);
         Ok(None)
     }
 }
@@ -140,6 +141,44 @@ fn a_start_below_the_compaction_is_created_and_then_cancelled() {
     assert_eq!(responses[3].events[0].kv.as_ref().unwrap().mod_revision, 5);
     let again = ask(&mut h, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 }));
     assert!(again[0].canceled, "the client's own cancel is still answered");
+}
+
+#[test]
+fn a_lone_watcher_of_the_past_costs_the_previous_values_of_its_own_keys_and_the_hub_one_block() {
+    let mut past = Past::default();
+    ["a", "b", "b", "a", "b"].into_iter().for_each(|key| drop(past.put(key)));
+    let (mut h, mut out) = (hub(past.revision()), Vec::new());
+    let from_the_start = pb::WatchCreateRequest { prev_kv: true, ..create("a", "", 1) };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(from_the_start)) };
+    h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
+    let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("it is behind") };
+    assert!(h.only_waits_for_history());
+    ask(&mut h, RequestUnion::CreateRequest(create("b", "", 0)));
+    assert!(!h.only_waits_for_history(), "the second one waits for changes");
+
+    let read = job.run(&past).unwrap();
+    assert_eq!((past.looked_up.load(Ordering::Relaxed), read.changes.len()), (2, 0));
+    out.clear();
+    h.handle(Input::HistoryRead(read), &mut out);
+    let revisions: Vec<_> = sent(out).remove(0).events.into_iter().map(|e| e.kv.unwrap().mod_revision).collect();
+    assert_eq!(revisions, [2, 5]);
+}
+
+#[test]
+fn a_read_of_the_past_gives_way_only_while_it_gains_on_the_present() {
+    let mut past = Past::default();
+    (0..7).for_each(|_| drop(past.put("a")));
+    let (mut h, mut out) = (hub(past.revision()), Vec::new());
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))) };
+    h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
+    let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("it is behind") };
+    // So many revisions are added each time that it gives way.
+    for (added, expected) in [(0, 7), (1, 7), (5, 3), (100, 1)] {
+        let gave_way = std::cell::Cell::new(0);
+        let present = || past.revision() + added * gave_way.get();
+        let read = job.clone().run_paced(&past, &|_| gave_way.set(gave_way.get() + 1), &present).unwrap();
+        assert_eq!((gave_way.get(), read.seen.len()), (expected, 7), "{added} added");
+    }
 }
 
 /// Carries out history reads until nothing is asked for.

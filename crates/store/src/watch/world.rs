@@ -72,18 +72,9 @@ impl History for Past {
     fn compact_revision(&self) -> i64 {
         self.compacted
     }
-    fn changes(
-        &self,
-        from: i64,
-        to: i64,
-        _: usize,
-        _: usize,
-        _: crate::Pace<'_>,
-    ) -> Result<(Vec<Change>, i64), crate::Error> {
-        let inside = self.changes.iter().filter(|c| c.revision >= from && c.revision <= to);
-        let found: Vec<Change> = inside.take(7).map(|c| without_prev(c, true)).collect();
-        let covered = if found.len() == 7 { found[6].revision } else { to };
-        Ok((found, covered))
+    fn scan(&self, from: i64, to: i64, _: usize, _: usize, visit: crate::Visit<'_>) -> Result<i64, crate::Error> {
+        let stored: Vec<_> = self.changes.iter().map(|c| without_prev(c, true)).collect();
+        super::tests::scan(&stored, from, to, visit)
     }
     fn value_at(&self, key: &[u8], revision: i64) -> Result<Option<Arc<KeyValue>>, crate::Error> {
         let changes = self.changes.iter().filter(|c| c.revision <= revision && revision >= self.compacted);
