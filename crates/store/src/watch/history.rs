@@ -12,6 +12,10 @@ use std::sync::Arc;
 const FIND: usize = 4 << 10;
 /// Revisions that the present may gain on a read before that hurries: the first one that is read may be a large one.
 const HEAD_START: i64 = 8;
+/// A read gives way while it is so many times as fast as the present …
+const LEAD: i64 = 2;
+/// … and one for watchers that differ: the same past may take several reads, and the hub a while with each.
+const LEAD_OF_CROWDS: i64 = 16;
 
 /// A read for a reader thread.
 #[derive(Clone, Debug, PartialEq)]
@@ -51,7 +55,7 @@ impl HistoryJob {
         self.run_paced(history, &|_| (), &|| history.revision())
     }
 
-    /// The same, at the pace of others, as long as it is twice as fast as the `present` revision: a watcher that loses ground never
+    /// The same, at the pace of others, as long as it is well faster than the `present` revision: a watcher that loses ground never
     /// catches up, and ends at the next compaction.
     ///
     /// # Errors
@@ -64,9 +68,9 @@ impl HistoryJob {
     ) -> Result<HistoryResult, Error> {
         let (revision, compact_revision) = (history.revision(), history.compact_revision());
         let from = self.from.max(compact_revision);
-        let reached = Cell::new(from);
+        let (reached, lead) = (Cell::new(from), if self.alike { LEAD } else { LEAD_OF_CROWDS });
         let pace: Pace<'_> = &|bytes| {
-            if present() - revision <= (reached.get() - from) / 2 + HEAD_START {
+            if present() - revision <= (reached.get() - from) / lead + HEAD_START {
                 pace(bytes);
             }
         };

@@ -173,10 +173,11 @@ fn a_read_of_the_past_gives_way_only_while_it_gains_on_the_present() {
     h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
     let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("it is behind") };
     // So many revisions are added each time that it gives way.
-    for (added, expected) in [(0, 7), (1, 7), (5, 3), (100, 1)] {
+    for (alike, added, expected) in [(true, 0, 7), (true, 1, 7), (true, 5, 3), (true, 100, 1), (false, 5, 2)] {
         let gave_way = std::cell::Cell::new(0);
         let present = || past.revision() + added * gave_way.get();
-        let read = job.clone().run_paced(&past, &|_| gave_way.set(gave_way.get() + 1), &present).unwrap();
+        let job = HistoryJob { alike, ..job.clone() };
+        let read = job.run_paced(&past, &|_| gave_way.set(gave_way.get() + 1), &present).unwrap();
         assert_eq!((gave_way.get(), read.seen.len()), (expected, 7), "{added} added");
     }
 }
