@@ -78,7 +78,11 @@ impl Extents {
 
 impl Freed {
     fn push(&mut self, start: u64, len: u64) {
-        self.extents.push((start, len));
+        // A sweep frees thousands of pages in the order in which they were appended; releasing them one by one takes milliseconds.
+        match self.extents.last_mut() {
+            Some((before, n)) if *before + *n == start => *n += len,
+            _ => self.extents.push((start, len)),
+        }
         self.pages += len;
     }
 }

@@ -29,7 +29,7 @@ mod view;
 pub use db::{Db, Options};
 pub use error::Error;
 pub use image::Image;
-pub use node::Fill;
+pub use node::{Fill, Judge, Verdict};
 pub use rev::RangeRev;
 pub use tx::WriteTx;
 pub use view::{Passing, Range, View};

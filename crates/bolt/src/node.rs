@@ -26,6 +26,18 @@ impl Fill {
     }
 }
 
+/// What becomes of a pair in [`crate::WriteTx::sweep`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Keep,
+    Delete,
+    /// It stays, and so do all behind it.
+    Stop,
+}
+
+/// Is shown a key and its value.
+pub type Judge<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Verdict;
+
 #[derive(Debug)]
 pub(crate) struct Item {
     pub key: Bytes,
@@ -146,6 +158,33 @@ impl Node {
             }
         }
         Err(Error::corrupt(0, 0, "the tree is too deep: a cycle"))
+    }
+
+    /// See [`Child::sweep`].
+    fn sweep(&mut self, pages: &mut Pages, from: &[u8], judge: Judge<'_>, depth: usize) -> Result<bool, Error> {
+        if depth > DEPTH_MAX {
+            return Err(Error::corrupt(0, 0, "the tree is too deep: a cycle"));
+        }
+        let mut stopped = false;
+        match &mut self.kind {
+            Kind::Leaf(items) => items.retain(|item| {
+                let verdict = if stopped || item.key < from { Verdict::Keep } else { judge(&item.key, &item.value) };
+                stopped |= verdict == Verdict::Stop;
+                self.unbalanced |= verdict == Verdict::Delete;
+                verdict != Verdict::Delete
+            }),
+            Kind::Branch(children) => {
+                let first = child_index(children, from);
+                for (_, child) in &mut children[first..] {
+                    stopped = child.sweep(pages, from, judge, depth + 1)?;
+                    self.unbalanced |= matches!(child, Child::Node(node) if node.unbalanced);
+                    if stopped {
+                        break;
+                    }
+                }
+            }
+        }
+        Ok(stopped)
     }
 
     /// The key's value, without decoding anything more.
@@ -275,6 +314,23 @@ impl Node {
             }
         }
         Ok(out)
+    }
+}
+
+impl Child {
+    /// Deletes what `judge` says, from `from` on; whether it said to stop. A page stays where it is unless something goes below it.
+    pub fn sweep(&mut self, pages: &mut Pages, from: &[u8], judge: Judge<'_>, depth: usize) -> Result<bool, Error> {
+        let page = match self {
+            Child::Node(node) => return node.sweep(pages, from, judge, depth),
+            Child::Page(id) => pages.read(*id)?,
+        };
+        let mut node = Node::decode(&page);
+        let stopped = node.sweep(pages, from, judge, depth)?;
+        if node.unbalanced {
+            pages.free(&page);
+            *self = Child::Node(Box::new(node));
+        }
+        Ok(stopped)
     }
 }
 

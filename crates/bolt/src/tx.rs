@@ -2,8 +2,8 @@
 
 use crate::db::Inner;
 use crate::free::Lent;
-use crate::node::{Child, Fill, Item, Kind, Node};
-use crate::page::{BUCKET_FLAG, ELEMENT, HEADER, Meta, NO_FREELIST};
+use crate::node::{Child, Fill, Item, Judge, Kind, Node};
+use crate::page::{BUCKET_FLAG, ELEMENT, HEADER, Meta, NO_FREELIST, Page};
 use crate::view::{DEPTH_MAX, Root, parse_bucket};
 use crate::{Db, Error, Options, Pace, View};
 use bytes::Bytes;
@@ -68,14 +68,22 @@ impl Pages {
         self.dirty.insert(id, node);
     }
 
-    /// Decodes a page that will be written anew elsewhere.
-    pub fn take(&mut self, id: u64) -> Result<Node, Error> {
-        let page = self.db.page_in_passing(id, self.hwm)?;
+    pub fn read(&self, id: u64) -> Result<Arc<Page>, Error> {
+        self.db.page_in_passing(id, self.hwm)
+    }
+
+    pub fn free(&mut self, page: &Page) {
         if page.is_leaf() {
             // Only older views may still ask for it: writing must not fill the cache.
-            self.db.forget(id);
+            self.db.forget(page.id);
         }
-        self.free.free_later(id, 1 + u64::from(page.overflow));
+        self.free.free_later(page.id, 1 + u64::from(page.overflow));
+    }
+
+    /// Decodes a page that will be written anew elsewhere.
+    pub fn take(&mut self, id: u64) -> Result<Node, Error> {
+        let page = self.read(id)?;
+        self.free(&page);
         Ok(Node::decode(&page))
     }
 
@@ -250,6 +258,16 @@ impl WriteTx {
         bucket.changed = true;
         let root = crate::node::load(&mut bucket.root, &mut self.pages)?;
         root.delete(&mut self.pages, key)
+    }
+
+    /// Shows `judge` the pairs from `from` on, ascending, and deletes those that it says. Each page is read once; what is left of
+    /// thinned ones is packed as [`Fill::Append`] does. Until the commit it keeps its whole page in memory.
+    pub fn sweep(&mut self, bucket: &[u8], from: &[u8], judge: Judge<'_>) -> Result<(), Error> {
+        self.bucket(bucket)?;
+        let bucket = self.buckets.get_mut(bucket).ok_or(Error::Misuse("no such bucket"))?;
+        bucket.fill = Fill::Append;
+        bucket.changed = true;
+        bucket.root.sweep(&mut self.pages, from, judge, 0).map(drop)
     }
 
     /// Makes everything durable. On an error the file still holds the state before.

@@ -1,6 +1,6 @@
 //! The page store against a map: random histories, views held across commits, and a crash at every disk operation.
 
-use bolt::{Db, Fill, Options, View};
+use bolt::{Db, Fill, Options, Verdict, View};
 use bytes::Bytes;
 use disk::{Crash, OpenOptions, SharedDisk, SimDisk, SimOptions};
 use std::collections::BTreeMap;
@@ -52,9 +52,36 @@ fn change(db: &Db, map: &Map, rng: &mut Rng) -> (Map, Result<(), bolt::Error>) {
                 entries.insert(key, value);
             }
         }
+        if rng.below(6) == 0 {
+            let from = format!("{:04}", rng.below(600));
+            sweep(&mut tx, next.get_mut(&b"key"[..]).unwrap(), from.into(), rng)?;
+        }
         tx.commit()
     })();
     (next, outcome)
+}
+
+/// Deletes none, few, most or all of some pairs of bucket `key`, and sees that it is shown just those.
+fn sweep(
+    tx: &mut bolt::WriteTx,
+    map: &mut BTreeMap<Bytes, Bytes>,
+    from: Bytes,
+    rng: &mut Rng,
+) -> Result<(), bolt::Error> {
+    let (count, share) = (rng.below(1 + map.len() as u64) as usize, [0, 1, 19, 20][rng.below(4) as usize]);
+    let pairs: Vec<_> = map.range(from.clone()..).take(count + 1).map(|(k, v)| (k.clone(), v.clone())).collect();
+    let mut shown = 0;
+    tx.sweep(b"key", &from, &mut |key, value| {
+        assert_eq!((key, value), (&pairs[shown].0[..], &pairs[shown].1[..]));
+        shown += 1;
+        match shown > count {
+            true => Verdict::Stop,
+            false if rng.below(20) < share => map.remove(key).map(|_| Verdict::Delete).unwrap(),
+            false => Verdict::Keep,
+        }
+    })?;
+    assert_eq!(shown, pairs.len());
+    Ok(())
 }
 
 fn content(view: &View) -> Map {
@@ -280,6 +307,9 @@ fn deep_trees_grow_and_shrink() {
                 }
                 assert_eq!(tx.get(b"key", &key).unwrap().as_ref(), map.get(&key));
             }
+            if rng.below(3) == 0 {
+                sweep(&mut tx, &mut map, format!("{:0100}", rng.below(3000)).into(), &mut rng).unwrap();
+            }
             tx.commit().unwrap();
             db.check().unwrap();
             let found: BTreeMap<_, _> =
@@ -287,6 +317,22 @@ fn deep_trees_grow_and_shrink() {
             assert!(found == map, "seed {seed}");
         }
     }
+}
+
+#[test]
+fn a_sweep_writes_only_where_it_deletes() {
+    let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
+    let db = open(&sim.shared(), 4096);
+    let mut tx = db.begin().unwrap();
+    tx.create_bucket(b"key").unwrap();
+    (0..10_000).for_each(|n| tx.put(b"key", format!("{n:05}").into(), vec![7; 300].into(), Fill::Append).unwrap());
+    tx.commit().unwrap();
+    let before = db.size();
+    let mut tx = db.begin().unwrap();
+    tx.sweep(b"key", b"", &mut |key, _| if key == b"05000" { Verdict::Delete } else { Verdict::Keep }).unwrap();
+    tx.commit().unwrap();
+    assert!(db.size() - before <= 4 * 4096, "a leaf, two branches and the root of buckets");
+    assert_eq!(content(&db.view())[&b"key"[..]].len(), 9999);
 }
 
 #[test]

@@ -195,7 +195,7 @@ fn a_learners_torn_write_is_cut_off_though_its_end_commits_it() {
         let (from, to, term, log_term) = (1, 5, 1, u64::from(index > 0));
         let kind = MessageType::MsgApp;
         member.receive(Message { kind, from, to, term, log_term, index, commit, entries, ..Message::default() });
-        member.tick(now_ms).unwrap();
+        member.tick(now_ms);
         member.turn_with(&mut log).unwrap();
         let mut outputs = Vec::new();
         member.take_outputs(&mut outputs);
@@ -225,7 +225,7 @@ fn a_start_with_a_long_log_replays_it_whatever_ticks_meanwhile() {
     let mut now_ms = 0;
     let mut pass = |member: &mut Member<u32>, log: &mut LogWriter| {
         now_ms += 100;
-        member.tick(now_ms).unwrap();
+        member.tick(now_ms);
         member.turn_with(log).unwrap();
         now_ms
     };

@@ -96,7 +96,7 @@ impl World {
 
     fn pass(&mut self) {
         self.now_ms += TICK_MS;
-        self.member.tick(self.now_ms).unwrap();
+        self.member.tick(self.now_ms);
         self.settle();
     }
 

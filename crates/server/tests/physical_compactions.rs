@@ -79,7 +79,7 @@ impl World {
 
     fn pass(&mut self, ms: u64) {
         self.now_ms += ms;
-        self.member.tick(self.now_ms).unwrap();
+        self.member.tick(self.now_ms);
         self.turn();
     }
 
@@ -108,23 +108,49 @@ impl World {
     }
 }
 
-#[test]
-fn a_checkpoint_begun_before_the_last_deletion_does_not_answer() {
+fn with_history() -> World {
     let mut world = World::new();
     for _ in 0..2 * BATCH {
         world.ask("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
     }
     assert!(world.jobs.is_empty());
-    // Periodic checkpoints come while the compaction pauses: one is on its way when it goes on.
-    world.ask("compaction", Request::Compact(pb::CompactionRequest { revision: 12, physical: true }));
-    while world.jobs.is_empty() {
-        world.pass(100);
-    }
-    (0..3).for_each(|_| world.pass(PAUSE_MS));
     world.answered.clear();
+    world
+}
+
+fn compaction(revision: i64) -> Request {
+    Request::Compact(pb::CompactionRequest { revision, physical: true })
+}
+
+#[test]
+fn a_checkpoint_begun_before_the_last_deletion_does_not_answer() {
+    let mut world = with_history();
+    world.ask("compaction", compaction(12));
+    world.pass(1);
     world.finish_job();
-    assert!(world.answered.is_empty(), "the deletions are in memory only");
-    assert_eq!(world.jobs.len(), 1, "… and go to the page store next");
+    // A periodic checkpoint comes while the compaction pauses, and is on its way when that may go on.
+    world.ask("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
+    world.answered.clear();
+    world.pass(PAUSE_MS - 1);
+    world.pass(1);
+    assert!(world.member.next_tick_ms() > world.now_ms, "nothing is to be done before it ends");
+    world.finish_job();
+    assert!(world.answered.is_empty(), "one batch is deleted, and one record is left");
+    assert_eq!(world.jobs.len(), 1);
     world.finish_job();
     assert!(matches!(world.answered[..], [("compaction", Ok(Response::Compact(_)))]));
+}
+
+#[test]
+fn a_compaction_is_answered_though_a_later_one_goes_on() {
+    let mut world = with_history();
+    world.ask("first", compaction(5));
+    world.ask("second", compaction(8));
+    world.ask("too late", compaction(3));
+    for expected in [&["first"][..], &["second", "too late"]] {
+        world.pass(1);
+        world.finish_job();
+        let answered: Vec<_> = world.answered.drain(..).map(|(ticket, _)| ticket).collect();
+        assert_eq!(answered, expected);
+    }
 }

@@ -383,7 +383,7 @@ pub(crate) fn decode_kv(bytes: &Bytes) -> Result<KeyValue, Error> {
         .map_err(|e| Error::Fatal(format!("bucket key holds a value that can't be read: {e}")))
 }
 
-pub(crate) fn key_of(bytes: &Bytes) -> Result<Bytes, Error> {
+fn key_of(bytes: &Bytes) -> Result<Bytes, Error> {
     Ok(decode_kv(bytes)?.key)
 }
 
@@ -440,6 +440,7 @@ fn not_stored(rev: Rev) -> Error {
 }
 
 /// HashKV's running sum and its rules.
+#[derive(Clone, Copy, Debug)]
 pub(crate) struct KvHasher {
     crc: u32,
     revision: i64,
@@ -455,7 +456,7 @@ impl KvHasher {
         &mut self,
         rev: Rev,
         tombstone: bool,
-        value: &Bytes,
+        value: &[u8],
         filtering: bool,
         keep: impl FnOnce() -> Result<bool, Error>,
     ) -> Result<(), Error> {

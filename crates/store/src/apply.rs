@@ -84,9 +84,6 @@ pub enum Effect {
         id: i64,
         remaining: i64,
     },
-    CompactionScheduled {
-        revision: i64,
-    },
     AlarmsChanged,
     /// From now on the token stands for the user, where tokens are kept.
     TokenAssigned {
@@ -372,7 +369,7 @@ impl Store {
             return self.s.range(&r).map(Reply::Range);
         }
         if let Some(r) = r.compaction {
-            return self.compact(&r, effects);
+            return self.compact(&r);
         }
         if let Some(r) = r.lease_grant {
             return self.lease_grant(&r, effects);
@@ -521,7 +518,7 @@ impl Store {
         Ok(())
     }
 
-    fn compact(&mut self, r: &pb::CompactionRequest, effects: &mut Vec<Effect>) -> Result<Reply, Error> {
+    fn compact(&mut self, r: &pb::CompactionRequest) -> Result<Reply, Error> {
         if r.revision <= self.s.compact_revision {
             return Err(api::Error::Compacted.into());
         }
@@ -535,7 +532,6 @@ impl Store {
         failpoint::point!("compactAfterCommitScheduledCompact");
         self.s.compact_revision = r.revision;
         self.begin_compaction(r.revision, Some(previous));
-        effects.push(Effect::CompactionScheduled { revision: r.revision });
         let response = pb::CompactionResponse { header: Some(self.s.header()) };
         Ok(Reply::Compact { response, physical: r.physical })
     }
@@ -775,7 +771,7 @@ impl Writing<'_> {
         let rev = self.next_rev();
         let (create_revision, version) = self.store.s.keys.put(&key, rev);
         let kv = KeyValue { key: key.clone(), create_revision, mod_revision: self.main, version, value, lease };
-        self.store.set_record(rev, Record { tombstone: false, value: Some(kv.encode_to_vec().into()) });
+        self.store.set_record(rev, Record { tombstone: false, value: kv.encode_to_vec().into() });
         self.store.attach(&key, lease);
         let prev = match kv.create_revision == kv.mod_revision {
             true => Prev::None,
@@ -820,7 +816,7 @@ impl Writing<'_> {
         let rev = self.next_rev();
         self.store.s.keys.tombstone(key, rev);
         let tombstone = KeyValue { key: key.clone(), ..KeyValue::default() };
-        self.store.set_record(rev, Record { tombstone: true, value: Some(tombstone.encode_to_vec().into()) });
+        self.store.set_record(rev, Record { tombstone: true, value: tombstone.encode_to_vec().into() });
         if !failpoint::mutant!("leaseNotDetached") {
             self.store.detach(key);
         }

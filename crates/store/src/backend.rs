@@ -1,7 +1,7 @@
 //! Reading through the layers: changes not yet in the page store, changes being written to it, the page store.
 //!
-//! A layer maps revisions to `Some(bytes)` (tombstone or not) or to "deleted by compaction"; other buckets' keys
-//! likewise. A layer is a persistent tree, so a published state costs nothing and is never changed.
+//! A layer maps revisions to their records, which only a checkpoint's sweep deletes, and other buckets' keys to a value or to
+//! "deleted". A layer is a persistent tree, so a published state costs nothing and is never changed.
 
 use crate::Error;
 use crate::index::Rev;
@@ -15,8 +15,7 @@ use std::ops::Bound;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     pub tombstone: bool,
-    /// `None`: deleted by compaction.
-    pub value: Option<Bytes>,
+    pub value: Bytes,
 }
 
 impl Weigh for Record {}
@@ -48,8 +47,8 @@ impl Layer {
     }
 
     pub fn set_record(&mut self, rev: Rev, record: Record) {
-        let new = pair_bytes(REVISION_BYTES, record.value.as_ref());
-        let old = self.revs.insert(&rev, record).map_or(0, |old| pair_bytes(REVISION_BYTES, old.value.as_ref()));
+        let new = pair_bytes(REVISION_BYTES, Some(&record.value));
+        let old = self.revs.insert(&rev, record).map_or(0, |old| pair_bytes(REVISION_BYTES, Some(&old.value)));
         self.replace(old, new);
     }
 
@@ -75,9 +74,6 @@ fn pair_bytes(key_len: usize, value: Option<&Bytes>) -> usize {
     value.map_or(0, |value| key_len + value.len() + ELEMENT_BYTES)
 }
 
-/// Tombstone or not, and its bytes; `None`: deleted.
-type Stored = Option<(bool, Bytes)>;
-
 /// All layers of one state, newest first.
 #[derive(Clone, Debug)]
 pub struct Backend {
@@ -101,7 +97,7 @@ impl Records for Backend {
 
     fn put_record(&self, rev: Rev) -> Result<Option<Bytes>, Error> {
         match self.recent(rev) {
-            Some(record) => Ok(record.value.clone()),
+            Some(record) => Ok(Some(record.value.clone())),
             None => Ok(self.view.get(schema::KEY.as_bytes(), &revision_key(rev, false))?),
         }
     }
@@ -187,7 +183,7 @@ impl Records for AtOnce<'_> {
     fn put_record(&self, rev: Rev) -> Result<Option<Bytes>, NotAtOnce> {
         self.spend(AtOnce::FIND)?;
         let value = match self.backend.recent(rev) {
-            Some(record) => record.value.clone(),
+            Some(record) => Some(record.value.clone()),
             None => match self.backend.view.get_at_once(schema::KEY.as_bytes(), &revision_key(rev, false)) {
                 Ok(value) => value,
                 Err(bolt::Error::NotInMemory) => return Err(NotAtOnce::Later),
@@ -209,7 +205,7 @@ impl Passing<'_> {
     /// As [`Records::put_record`].
     pub fn put_record(&mut self, rev: Rev) -> Result<Option<Bytes>, Error> {
         match self.backend.recent(rev) {
-            Some(record) => Ok(record.value.clone()),
+            Some(record) => Ok(Some(record.value.clone())),
             None => Ok(self.stored.get(&revision_key(rev, false))?),
         }
     }
@@ -267,6 +263,12 @@ impl Backend {
     }
 }
 
+/// Reads a key of bucket `key`: revision, and whether it is a tombstone.
+pub fn revision_of(key: &[u8]) -> Result<(Rev, bool), Error> {
+    parse_revision(key)
+        .ok_or_else(|| Error::Fatal(format!("bucket key holds b\"{}\", which is no revision", key.escape_ascii())))
+}
+
 type LayerIter<'a> = crate::tree::Iter<'a, Vec<Rev>, Record>;
 
 /// Revisions in ascending order: revision, tombstone, bytes.
@@ -283,8 +285,7 @@ impl Revisions<'_> {
             None => None,
             Some(pair) => {
                 let (key, value) = pair?;
-                let (rev, tombstone) = parse_revision(&key)
-                    .ok_or_else(|| Error::Fatal(format!("bucket key holds {key:?}, which is no revision")))?;
+                let (rev, tombstone) = revision_of(&key)?;
                 Some((rev, tombstone, value))
             }
         };
@@ -293,33 +294,22 @@ impl Revisions<'_> {
 
     /// The next revision.
     pub fn advance(&mut self) -> Result<Option<(Rev, bool, Bytes)>, Error> {
-        loop {
-            match self.step()? {
-                None => return Ok(None),
-                Some((rev, Some((tombstone, value)))) => return Ok(Some((rev, tombstone, value))),
-                Some((_, None)) => {}
-            }
-        }
-    }
-
-    /// The next revision, be it one that was deleted and waits for a checkpoint: for those who bound their steps.
-    pub fn step(&mut self) -> Result<Option<(Rev, Stored)>, Error> {
         let heads =
             [self.next[0].map(|(r, _)| *r), self.next[1].map(|(r, _)| *r), self.next_stored.as_ref().map(|s| s.0)];
         let Some(rev) = heads.iter().flatten().min().copied() else { return Ok(None) };
         let mut found = None;
         if heads[2] == Some(rev) {
-            found = self.next_stored.take().map(|(_, tombstone, value)| (tombstone, value));
+            found = self.next_stored.take();
             self.pull_stored()?;
         }
         for i in [1, 0] {
             if heads[i] == Some(rev)
                 && let Some((_, record)) = self.next[i]
             {
-                found = record.value.clone().map(|value| (record.tombstone, value));
+                found = Some((rev, record.tombstone, record.value.clone()));
                 self.next[i] = self.layers[i].next();
             }
         }
-        Ok(Some((rev, found)))
+        Ok(found)
     }
 }

@@ -172,15 +172,14 @@ impl KeyIndex {
     }
 }
 
-/// Main revisions, at or below a compaction's, of which it keeps a record; a bit each. The records of all others go without
-/// a look into the index, which in the order of revisions is a cache miss at each level.
+/// The revisions, at or below a compaction's, of which it keeps a record; a bit each, in words of 64 main revisions.
 #[derive(Debug, Default)]
-pub struct Kept(BTreeMap<i64, u64>);
+pub struct Kept(BTreeMap<Rev, u64>);
 
 impl Kept {
     /// The word of a revision, and its bit there.
-    fn place(rev: Rev) -> (i64, u64) {
-        (rev.main.div_euclid(64), 1 << rev.main.rem_euclid(64))
+    fn place(rev: Rev) -> (Rev, u64) {
+        (Rev { main: rev.main.div_euclid(64), ..rev }, 1 << rev.main.rem_euclid(64))
     }
 
     fn insert(&mut self, rev: Rev) {
@@ -188,8 +187,7 @@ impl Kept {
         *self.0.entry(word).or_default() |= bit;
     }
 
-    /// Whether this record is kept, or another of its transaction.
-    pub fn may_hold(&self, rev: Rev) -> bool {
+    pub fn holds(&self, rev: Rev) -> bool {
         let (word, bit) = Kept::place(rev);
         self.0.get(&word).is_some_and(|bits| bits & bit != 0)
     }

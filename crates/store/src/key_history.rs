@@ -90,12 +90,6 @@ impl History {
         self.at(main).filter(|i| survives(i, main)).map(|i| i.rev)
     }
 
-    /// Whether compaction at `main` keeps `rev`. That one may be of an earlier life of the key, which is gone from here
-    /// while its records wait to be deleted.
-    pub fn keeps(&self, rev: Rev, main: i64) -> bool {
-        rev.main > main || self.kept(main) == Some(rev)
-    }
-
     /// Whether compaction at `main` has something to take off.
     pub fn has_old(&self, main: i64) -> bool {
         self.first().rev < self.first_kept(main)
@@ -253,9 +247,9 @@ mod tests {
         for main in [1, 33, 150_000, 299_999] {
             let before = floor_steps();
             assert_eq!(history.at(main).unwrap().rev.main, main);
-            assert!(history.keeps(Rev { main, sub: 0 }, main) && !history.keeps(Rev { main: main - 1, sub: 0 }, main));
+            assert_eq!(history.kept(main), Some(Rev { main, sub: 0 }));
             let steps = floor_steps() - before;
-            assert!(steps <= 5 * 3, "{steps} nodes of the tree for three look-ups");
+            assert!(steps <= 5 * 2, "{steps} nodes of the tree for two look-ups");
         }
     }
 
@@ -315,9 +309,6 @@ mod tests {
             let kept = naive(&list, main);
             assert_eq!(history.has_old(main), kept.len() < list.len());
             assert_eq!(history.kept(main), kept.iter().map(|i| i.rev).find(|rev| rev.main <= main));
-            for i in &list {
-                assert_eq!(history.keeps(i.rev, main), kept.contains(i), "{i:?} at {main}");
-            }
             let published = history.clone();
             while !history.compact(main, &mut 1) {}
             assert_eq!(history.is_gone(main), kept.is_empty());
@@ -326,13 +317,5 @@ mod tests {
             }
             assert_eq!(items(&published), list);
         }
-    }
-
-    /// Simulation seed 293: a key that was gone is put again between the index's and the records' turn.
-    #[test]
-    fn a_record_of_an_earlier_life_is_not_kept_for_the_new_one() {
-        let reborn = History::new(item(9, 0, 1));
-        assert!(!reborn.keeps(Rev { main: 3, sub: 0 }, 5));
-        assert!(reborn.keeps(Rev { main: 9, sub: 0 }, 5));
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! entry ─► apply ─► tree index + layer of changes ─► publish: Applied (immutable) + Change per revision ─► watch
-//!                                └── freeze ─► Checkpoint (page store, one transaction)
+//!                                └── freeze ─► Checkpoint (page store, one transaction; a compaction's deletions, too)
 //! ```
 //!
 //! Invariants: bytes in the page store are Go etcd's; HashKV is Go's; an entry's effect depends on state and entry
@@ -14,6 +14,7 @@ mod attached;
 pub mod auth;
 mod backend;
 mod change;
+mod compaction;
 mod counts;
 mod encoded;
 mod error;
@@ -39,10 +40,11 @@ pub use apply::{is_v2, oldest_reader};
 pub use backend::Patience;
 pub use bolt::{Image, Pace};
 pub use change::{Change, Event, History, Prev, Visit};
+pub use compaction::{Phase, SweepLimit, Swept};
 pub use counts::{Counts, Kind, TTL_BOUNDS};
 pub use encoded::{EncodedRange, Ranged};
 pub use error::Error;
 pub use members::{ChangeContext, Downgrade, Member, member_json, promotion_json};
 pub use published::Published;
-pub use store::{Checkpoint, Defragment, Options, Progress, REVISION_MAX, Store, stored_index};
+pub use store::{Checkpoint, Defragment, Options, REVISION_MAX, Store, stored_index};
 pub use v2::v2_snapshot_json;

@@ -3,10 +3,11 @@
 //! Invariants: consistent index and effects move together (same layer, same page-store transaction); an entry at or
 //! below the consistent index changes nothing; what an entry does depends on nothing but the state and the entry.
 
-use crate::applied::{Applied, KvHash, KvHasher, key_of};
+use crate::applied::Applied;
 use crate::backend::{Backend, Layer, Record};
+use crate::compaction::{Compaction, Sweep, SweepLimit, Swept};
 use crate::counts::Counts;
-use crate::index::{Batch, Item, Kept, KeyIndex, Rev};
+use crate::index::{Batch, Item, KeyIndex, Rev};
 use crate::members::{ConfStateJson, Downgrade, Member};
 use crate::tree::{Strings, Tree};
 use crate::{Change, Error, Event, schema};
@@ -56,12 +57,10 @@ pub struct Store {
     pub(crate) counts: Counts,
     pub(crate) compaction: Option<Compaction>,
     /// Revision of the compaction that follows; of several only the newest, since it covers the others.
-    next_compaction: Option<i64>,
+    pub(crate) next_compaction: Option<i64>,
     pub(crate) dirty_bytes: usize,
     /// Of `dirty_bytes`' kind, on their way into the page store.
     frozen_bytes: usize,
-    /// Bytes of the records among which a compaction deleted some since the last checkpoint began.
-    thinned_bytes: usize,
     /// The consistent index as the page store has it, or is about to.
     frozen_index: u64,
     /// Without what a checkpoint under way has written.
@@ -80,48 +79,6 @@ impl FileSize {
     fn of(db: &Db) -> FileSize {
         FileSize { size: db.size(), in_use: db.in_use_bytes() }
     }
-}
-
-/// A compaction under way: first the index, then the records.
-#[derive(Debug)]
-pub(crate) struct Compaction {
-    revision: i64,
-    phase: Phase,
-    /// Only when the one before had finished when this one was asked for (semantics 6.6).
-    hasher: Option<KvHasher>,
-    /// Complete when the records begin.
-    kept: Kept,
-}
-
-#[derive(Debug)]
-enum Phase {
-    Index(Bytes),
-    Records(Rev),
-}
-
-impl std::fmt::Debug for KvHasher {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("KvHasher")
-    }
-}
-
-/// How far a compaction is.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Progress {
-    pub done: bool,
-    /// A batch of records was deleted, and others are to get their turn before the next: as in Go, which does not
-    /// pause in the index.
-    pub pause: bool,
-}
-
-/// What a step of a compaction came by.
-#[derive(Default)]
-struct Seen {
-    /// Where to go on.
-    next: Option<Rev>,
-    /// Of records that are in the page store or on their way there.
-    bytes: usize,
-    deleted: u64,
 }
 
 /// The consistent index of a database that may be in use; 0 where it has none.
@@ -190,7 +147,6 @@ impl Store {
             next_compaction: None,
             dirty_bytes: 0,
             frozen_bytes: 0,
-            thinned_bytes: 0,
             frozen_index: 0,
             file,
         };
@@ -407,12 +363,6 @@ impl Store {
         self.dirty_bytes
     }
 
-    /// What the next checkpoint has to read, and partly to write anew, for what a compaction deleted: a deletion is small, but
-    /// its page may be full of what stays.
-    pub fn thinned_bytes(&self) -> usize {
-        self.thinned_bytes
-    }
-
     /// … with those that a checkpoint is writing.
     pub fn unwritten_bytes(&self) -> usize {
         self.dirty_bytes + self.frozen_bytes
@@ -440,7 +390,7 @@ impl Store {
     }
 
     pub(crate) fn set_record(&mut self, rev: Rev, record: Record) {
-        self.dirty_bytes += 17 + record.value.as_ref().map_or(0, Bytes::len) + 64;
+        self.dirty_bytes += 17 + record.value.len() + 64;
         self.s.backend.active.set_record(rev, record);
     }
 
@@ -494,108 +444,22 @@ impl Store {
         self.counts = from.clone();
     }
 
-    // ---- compaction ------------------------------------------------------------------------------------------
-
-    /// Whether a compaction is under way.
-    pub fn compaction_pending(&self) -> bool {
-        self.compaction.is_some()
-    }
-
-    /// Begins a compaction, or lets it follow the one under way: Go's queue finishes that first and keeps its hash, but
-    /// none of those that had to wait (semantics 6.6).
-    pub(crate) fn begin_compaction(&mut self, revision: i64, previous: Option<i64>) {
-        if self.compaction.is_some() {
-            self.next_compaction = Some(revision);
-            return;
-        }
-        let hasher = previous.map(|previous| KvHasher::new(revision, previous));
-        self.compaction =
-            Some(Compaction { revision, phase: Phase::Index(Bytes::new()), hasher, kept: Kept::default() });
-    }
-
-    /// Does a step of the compaction under way: at most `keys` keys or chunks of a key's revisions, or `records` records.
-    pub fn compaction_step(&mut self, keys: usize, records: usize) -> Result<Progress, Error> {
-        const FINISHED: Progress = Progress { done: true, pause: false };
-        let Some(mut c) = self.compaction.take() else { return Ok(FINISHED) };
-        let mut pause = false;
-        match c.phase {
-            Phase::Index(from) => {
-                let next = self.s.keys.compact(c.revision, &from, keys, &mut c.kept);
-                c.phase = next.map_or(Phase::Records(Rev::default()), Phase::Index);
-            }
-            Phase::Records(from) => {
-                let seen = self.compact_records(&mut c, from, records)?;
-                pause = seen.bytes > 0;
-                self.thinned_bytes += if seen.deleted > 0 { seen.bytes } else { 0 };
-                self.counts.compacted += seen.deleted;
-                let Some(next) = seen.next else {
-                    self.finish_compaction(&c);
-                    self.counts.compactions += 1;
-                    let Some(next) = self.next_compaction.take() else { return Ok(FINISHED) };
-                    self.begin_compaction(next, None);
-                    return Ok(Progress { done: false, pause });
-                };
-                failpoint::point!("compactBeforeCommitBatch");
-                c.phase = Phase::Records(next);
-                failpoint::point!("compactAfterCommitBatch");
-            }
-        }
-        self.compaction = Some(c);
-        Ok(Progress { done: false, pause })
-    }
-
-    fn compact_records(&mut self, c: &mut Compaction, from: Rev, max: usize) -> Result<Seen, Error> {
-        failpoint::point!("compactAfterAcquiredBatchTxLock");
-        let backend = self.s.backend.clone();
-        let mut revisions = backend.revisions(from)?;
-        let (mut steps, mut seen) = (0, Seen::default());
-        while let Some((rev, record)) = revisions.step()?.filter(|(rev, _)| rev.main <= c.revision) {
-            if steps == max {
-                seen.next = Some(rev);
-                break;
-            }
-            steps += 1;
-            // Deleted by the compaction before, and no checkpoint has run yet: looked at, but no work for the disk.
-            let Some((tombstone, value)) = record else { continue };
-            seen.bytes += value.len();
-            let is_kept = || key_of(&value).map(|key| self.s.keys.get(&key).is_some_and(|h| h.keeps(rev, c.revision)));
-            let keep = c.kept.may_hold(rev) && is_kept()?;
-            debug_assert_eq!(keep, is_kept()?, "the index keeps {rev:?}, and its record would go");
-            if let Some(hasher) = &mut c.hasher {
-                hasher.add(rev, tombstone, &value, !c.kept.is_empty(), || Ok(keep))?;
-            }
-            if !keep {
-                seen.deleted += 1;
-                self.set_record(rev, Record { tombstone, value: None });
-            }
-        }
-        Ok(seen)
-    }
-
-    fn finish_compaction(&mut self, c: &Compaction) {
-        let bytes = schema::revision_key(Rev { main: c.revision, sub: 0 }, false);
-        failpoint::point!("compactBeforeSetFinishedCompact");
-        self.set(schema::META, schema::FINISHED_COMPACTION, Some(bytes.into()));
-        failpoint::point!("compactAfterSetFinishedCompact");
-        if let Some(hasher) = &c.hasher {
-            const KEPT: usize = 10;
-            let hashes: &mut Vec<KvHash> = Arc::make_mut(&mut self.s.hashes);
-            hashes.push(hasher.finish());
-            let extra = hashes.len().saturating_sub(KEPT);
-            hashes.drain(..extra);
-        }
-    }
-
     // ---- checkpoint ------------------------------------------------------------------------------------------
 
     /// Freezes what waits for the page store; `None` when nothing does. One at a time.
     pub fn freeze(&mut self) -> Option<Checkpoint> {
+        self.freeze_and_sweep(None)
+    }
+
+    /// The same; and if a compaction [has come to the records](crate::Phase::Records), the checkpoint goes so far with it.
+    pub fn freeze_and_sweep(&mut self, limit: Option<SweepLimit>) -> Option<Checkpoint> {
         assert!(!self.is_half_way(), "a crash must not leave half of a request's work");
+        let sweep = limit.and_then(|limit| self.compaction.as_ref()?.sweep(limit));
         // The consistent index moves in the layer that holds the effects, also for entries without any.
-        if !self.is_ahead() {
+        if !self.is_ahead() && sweep.is_none() {
             return None;
         }
-        let before = (std::mem::replace(&mut self.frozen_index, self.s.index), std::mem::take(&mut self.thinned_bytes));
+        let index_before = std::mem::replace(&mut self.frozen_index, self.s.index);
         assert!(self.s.backend.frozen.is_empty(), "one checkpoint at a time");
         failpoint::point!("commitBeforePreCommitHook");
         self.set(schema::META, schema::CONSISTENT_INDEX, Some(self.s.index.to_be_bytes().to_vec().into()));
@@ -609,25 +473,26 @@ impl Store {
         if failpoint::mutant!("publishedBeforeDurable") {
             self.s.backend.frozen = Layer::default();
         }
-        Some(Checkpoint { layer, db: self.db.clone(), before })
+        Some(Checkpoint { layer, db: self.db.clone(), index_before, sweep, swept: None })
     }
 
     /// The checkpoint found no room, and wrote nothing: what it was to write waits again, below what came meanwhile.
     pub fn thaw(&mut self, checkpoint: Checkpoint) {
-        let Checkpoint { layer, before: (frozen_index, thinned_bytes), .. } = checkpoint;
+        let Checkpoint { layer, index_before, .. } = checkpoint;
         self.s.backend.frozen = Layer::default();
         let newer = std::mem::replace(&mut self.s.backend.active, layer);
         self.s.backend.active.overlay(&newer);
         self.dirty_bytes += std::mem::take(&mut self.frozen_bytes);
-        self.thinned_bytes += thinned_bytes;
-        self.frozen_index = frozen_index;
+        self.frozen_index = index_before;
         // The attempt may have made empty commits: pages that they freed must not wait for this state's view.
         self.read_from_file();
     }
 
     /// The checkpoint is durable: reads go to the page store from now on.
     pub fn checkpointed(&mut self, checkpoint: Checkpoint) -> Result<(), Error> {
-        drop(checkpoint);
+        if let Some(swept) = checkpoint.swept {
+            self.note_swept(swept);
+        }
         self.s.backend.frozen = Layer::default();
         self.frozen_bytes = 0;
         self.read_from_file();
@@ -694,8 +559,10 @@ fn json_value<T: serde::de::DeserializeOwned>(what: &str, bytes: &[u8]) -> Resul
 pub struct Checkpoint {
     layer: Layer,
     db: Db,
-    /// The store's frozen index and thinned bytes when it was made.
-    before: (u64, usize),
+    /// The store's frozen index when it was made.
+    index_before: u64,
+    sweep: Option<Sweep>,
+    swept: Option<Swept>,
 }
 
 impl Checkpoint {
@@ -704,37 +571,33 @@ impl Checkpoint {
     /// # Errors
     /// Refused: the disk is full; the page store is as it was. Fatal: the disk failed.
     pub fn run(&mut self, pace: Pace<'_>) -> Result<(), Error> {
-        let written = match self.write(pace) {
-            Err(bolt::Error::NoRoom { .. }) => self.write_again(pace),
+        match self.write(pace) {
+            Err(Error::Refused(_)) => self.write_again(pace),
             written => written,
-        };
-        match written {
-            Err(e @ bolt::Error::NoRoom { .. }) => Err(api::Error::Other(e.to_string().into()).into()),
-            written => Ok(written?),
         }
     }
 
+    /// What it did for a compaction, once it has run.
+    pub fn swept(&self) -> Option<&Swept> {
+        self.swept.as_ref()
+    }
+
     /// With the pages that the last two commits freed: empty ones make them usable.
-    fn write_again(&mut self, pace: Pace<'_>) -> Result<(), bolt::Error> {
+    fn write_again(&mut self, pace: Pace<'_>) -> Result<(), Error> {
         for _ in 0..2 {
-            self.db.begin()?.commit()?;
+            commit(self.db.begin()?, pace)?;
         }
         self.write(pace)
     }
 
-    fn write(&mut self, pace: Pace<'_>) -> Result<(), bolt::Error> {
+    fn write(&mut self, pace: Pace<'_>) -> Result<(), Error> {
         failpoint::point!("beforeStartDBTxn");
         let mut tx = self.db.begin()?;
         failpoint::point!("afterStartDBTxn");
         for (rev, record) in self.layer.revs.iter() {
             let key = Bytes::from(schema::revision_key(*rev, record.tombstone));
-            pace(key.len() + record.value.as_ref().map_or(0, Bytes::len));
-            match &record.value {
-                Some(value) => {
-                    tx.put(schema::KEY.as_bytes(), key, value.clone(), Fill::Append)?;
-                }
-                None => drop(tx.delete(schema::KEY.as_bytes(), &key)?),
-            }
+            pace(key.len() + record.value.len());
+            tx.put(schema::KEY.as_bytes(), key, record.value.clone(), Fill::Append)?;
         }
         for ((bucket, key), value) in self.layer.other.iter() {
             match value {
@@ -742,10 +605,28 @@ impl Checkpoint {
                 None => drop(tx.delete(bucket.as_bytes(), key)?),
             }
         }
+        // Behind the puts: what goes of them is never written.
+        let swept = self.sweep.as_ref().map(|sweep| sweep.run(&mut tx, pace)).transpose()?;
+        let is_batch = swept.as_ref().is_some_and(|swept| swept.finished().is_none());
+        if is_batch {
+            failpoint::point!("compactBeforeCommitBatch");
+        }
         failpoint::point!("beforeCommit");
-        tx.commit_paced(pace)?;
+        commit(tx, pace)?;
         failpoint::point!("afterCommit");
+        if is_batch {
+            failpoint::point!("compactAfterCommitBatch");
+        }
+        self.swept = swept;
         Ok(())
+    }
+}
+
+/// A full disk refuses; all else is fatal.
+fn commit(tx: bolt::WriteTx, pace: Pace<'_>) -> Result<(), Error> {
+    match tx.commit_paced(pace) {
+        Err(e @ bolt::Error::NoRoom { .. }) => Err(api::Error::Other(e.to_string().into()).into()),
+        written => Ok(written?),
     }
 }
 

@@ -262,7 +262,7 @@ mod tests {
             let entry = Entry { term: 1, index, kind: EntryKind::Normal, data: request.encode_to_vec().into() };
             store.apply(&entry).unwrap();
         }
-        store.compaction_step(100, 1).unwrap();
+        store.compact_index(100);
         let mut checkpoint = store.freeze().unwrap();
         checkpoint.run(&|_| ()).unwrap();
         store.checkpointed(checkpoint).unwrap();
@@ -316,7 +316,7 @@ mod tests {
     fn a_record_that_does_not_count_on_is_found() {
         let mut store = store();
         let kv = KeyValue { key: "a".into(), create_revision: 6, mod_revision: 6, version: 4, ..KeyValue::default() };
-        let record = crate::backend::Record { tombstone: false, value: Some(kv.encode_to_vec().into()) };
+        let record = crate::backend::Record { tombstone: false, value: kv.encode_to_vec().into() };
         store.set_record(Rev { main: 6, sub: 0 }, record);
         let mut batch = crate::index::Batch::default();
         let everything = Bytes::from_static(&[0]);

@@ -3,26 +3,16 @@
 mod world;
 
 use api::pb::etcdserverpb as pb;
-use store::{History as _, Options};
+use store::{History as _, Options, Phase, SweepLimit};
 use world::World;
 
-/// Steps of each kind until the compaction is done: those after which the member pauses, and the others.
-fn steps(world: &mut World, batch: usize) -> (usize, usize) {
-    let (mut paused, mut others) = (0, 0);
-    loop {
-        let progress = world.store.compaction_step(batch, batch).unwrap();
-        match progress.pause {
-            true => paused += 1,
-            false => others += 1,
-        }
-        if progress.done {
-            return (paused, others);
-        }
-    }
+/// Steps that the compaction under way takes in this phase.
+fn steps(world: &mut World, phase: Phase, batch: usize) -> usize {
+    std::iter::from_fn(|| (world.store.compaction_phase() == Some(phase)).then(|| world.compaction_step(batch))).count()
 }
 
 #[test]
-fn only_batches_of_deletions_are_followed_by_a_pause() {
+fn index_and_records_go_in_bounded_steps() {
     let mut world = World::new(Options::default());
     for n in 0..300 {
         world.put(&format!("k{n}"), "v").unwrap();
@@ -31,10 +21,10 @@ fn only_batches_of_deletions_are_followed_by_a_pause() {
         world.put("hot", "v").unwrap();
     }
     world.schedule(world.store.header().revision).unwrap();
-    let (paused, others) = steps(&mut world, 100);
-    assert_eq!(paused, 6700_usize.div_ceil(100) - 1, "a hundred records at once, and no pause after the last");
-    // 100 of the first key's 199 chunks of revisions, then all 301 keys; and the last batch of records.
-    assert_eq!(others, 1 + 4 + 1, "the index in bounded pieces, too");
+    // 100 of the first key's 199 chunks of revisions, then all 301 keys.
+    assert_eq!(steps(&mut world, Phase::Index, 100), 1 + 4);
+    assert_eq!(steps(&mut world, Phase::Records, 100), 6700 / 100);
+    assert_eq!((world.store.counts().compacted, world.store.counts().compactions), (6399, 1));
 }
 
 #[test]
@@ -51,7 +41,7 @@ fn a_key_stays_readable_while_its_history_is_taken_off_in_pieces() {
             let range = pb::RangeRequest { key: "hot".into(), revision, ..Default::default() };
             assert_eq!(applied.range(&range).unwrap().kvs[0].value, (revision - 2).to_string());
         }
-        if world.store.compaction_step(3, 3).unwrap().done {
+        if world.compaction_step(3) {
             break;
         }
     }
@@ -61,6 +51,7 @@ fn a_key_stays_readable_while_its_history_is_taken_off_in_pieces() {
     );
 }
 
+/// Simulation seed 293.
 #[test]
 fn a_key_that_comes_back_meanwhile_leaves_no_record_of_its_former_life() {
     let mut world = World::new(Options::default());
@@ -69,9 +60,9 @@ fn a_key_that_comes_back_meanwhile_leaves_no_record_of_its_former_life() {
     world.put("other", "v").unwrap();
     world.schedule(4).unwrap();
     // The index has forgotten it by now.
-    world.store.compaction_step(1000, 1000).unwrap();
+    world.compaction_step(1000);
     world.put("k", "v").unwrap();
-    while !world.store.compaction_step(1000, 1000).unwrap().done {}
+    while !world.compaction_step(1000) {}
     let changes = world.publish().0.changes_since(1).unwrap();
     assert_eq!(changes.iter().map(|c| c.revision).collect::<Vec<_>>(), [4, 5]);
 }
@@ -103,10 +94,10 @@ fn a_compaction_finishes_and_keeps_its_hash_though_others_were_asked_for_meanwhi
 
     let mut world = with_history();
     world.schedule(10).unwrap();
-    world.store.compaction_step(1, 1).unwrap();
+    world.compaction_step(1);
     world.schedule(20).unwrap();
     world.schedule(30).unwrap();
-    while !world.store.compaction_step(1, 1).unwrap().done {}
+    while !world.compaction_step(1) {}
     assert_eq!(world.hash_kv(10), expected);
     let (_, compacted) = world.hash_kv(30);
     assert_eq!(compacted, 30, "those that waited leave no hash behind: this one is made now");
@@ -117,17 +108,53 @@ fn a_compaction_finishes_and_keeps_its_hash_though_others_were_asked_for_meanwhi
 }
 
 #[test]
-fn records_deleted_before_are_passed_in_bounded_steps_and_without_a_pause() {
+fn a_sweep_ends_at_its_bytes_and_looks_at_one_record_at_least() {
     let mut world = World::new(Options::default());
-    for _ in 0..1000 {
-        world.put("hot", "v").unwrap();
+    (0..20).for_each(|_| drop(world.put("k", vec![7; 10_000]).unwrap()));
+    world.schedule(21).unwrap();
+    steps(&mut world, Phase::Index, 1000);
+    let swept = [0, 45_000, usize::MAX].map(|bytes| world.sweep(SweepLimit { records: 1000, bytes }));
+    assert_eq!((swept, world.store.compaction_phase()), ([1, 5, 14], None));
+}
+
+/// The hash of all buckets has every record, and `finishedCompactRev`.
+fn content(world: &mut World) -> u32 {
+    world.publish().0.hash(&|_| ()).unwrap()
+}
+
+#[test]
+fn a_sweep_that_was_thawed_or_cut_off_by_a_restart_is_made_again() {
+    let mut undisturbed = with_history();
+    undisturbed.compact(30);
+    for restarts in [false, true] {
+        let mut world = with_history();
+        world.schedule(30).unwrap();
+        steps(&mut world, Phase::Index, 1000);
+        let limit = SweepLimit { records: 7, bytes: usize::MAX };
+        world.sweep(limit);
+        let refused = world.store.freeze_and_sweep(Some(limit)).unwrap();
+        world.store.thaw(refused);
+        if restarts {
+            world = world.restart(Options::default());
+        }
+        assert_ne!(content(&mut world), content(&mut undisturbed));
+        while !world.compaction_step(7) {}
+        assert_eq!(content(&mut world), content(&mut undisturbed));
+        assert!(restarts || world.hash_kv(30) == undisturbed.hash_kv(30), "each record is hashed once");
+        assert_eq!(world.restart(Options::default()).store.compaction_phase(), None);
     }
-    world.compact(1001);
-    world.put("hot", "v").unwrap();
-    world.schedule(1002).unwrap();
-    let (paused, others) = steps(&mut world, 100);
-    // The index, 999 records that no checkpoint has removed yet and one that the first compaction kept; the last batch.
-    assert_eq!((paused, others), (1, 1 + 9 + 1));
+}
+
+#[test]
+fn of_one_transactions_records_only_those_that_are_newest_stay() {
+    let mut world = World::new(Options::default());
+    world.txn(["a", "b", "c"].map(|key| world::put(key, "old")).into()).unwrap();
+    world.put("b", "new").unwrap();
+    world.compact(3);
+    let changes = world.publish().0.changes_since(1).unwrap();
+    let events: Vec<_> = changes.iter().map(|change| change.events.len()).collect();
+    assert_eq!(events, [2, 1]);
+    world.store.verify().unwrap();
 }
 
 /// Go drops the record of the put and keeps the key in its index: the next read of it ends the server (docs/COMPAT.md).
@@ -149,8 +176,7 @@ fn a_step_through_the_index_changes_far_fewer_keys_than_it_may_look_at() {
         let mut world = World::new(Options::default());
         (0..640 * versions).for_each(|n| drop(world.put(&format!("k{}", n % 640), "v").unwrap()));
         world.schedule(1 + 640 * versions).unwrap();
-        (1..).find(|_| world.store.compaction_step(660, usize::MAX).unwrap().done)
+        steps(&mut world, Phase::Index, 660)
     };
-    // One of them is the records'.
-    assert_eq!([1, 2].map(steps_with), [Some(1 + 1), Some(640 / 20 + 1)]);
+    assert_eq!([1, 2].map(steps_with), [1, 640 / 20]);
 }

@@ -102,12 +102,14 @@ fn story() {
         if n == COMPACTED {
             world.schedule(3).unwrap();
         }
-        world.store.compaction_step(2, 2).unwrap();
+        world.store.compact_index(100);
         if writing && let Ok(job) = done_queue.try_recv() {
             world.store.checkpointed(job).unwrap();
             writing = false;
         }
-        if !writing && let Some(job) = world.store.freeze() {
+        if !writing
+            && let Some(job) = world.store.freeze_and_sweep(Some(store::SweepLimit { records: 2, bytes: usize::MAX }))
+        {
             jobs.send(job).unwrap();
             writing = true;
         }

@@ -184,10 +184,16 @@ fn entries(input: &[u8]) -> bool {
 
 /// All that follows an apply; then the page store has what memory had.
 fn settle(store: &mut Store) -> bool {
-    while store.compaction_pending() {
-        if store.compaction_step(10, 10).is_err() {
+    while store.compaction_phase().is_some() {
+        store.compact_index(10);
+        let Some(mut checkpoint) = store.freeze_and_sweep(Some(store::SweepLimit { records: 10, bytes: 1 << 10 }))
+        else {
+            continue;
+        };
+        if named(checkpoint.run(&|_| ())).is_none() {
             return false;
         }
+        store.checkpointed(checkpoint).expect("it was written");
     }
     let (applied, _) = store.publish();
     let before = named(applied.hash_kv(0, &|_| ()));

@@ -21,7 +21,8 @@ type Alive = (Member<u32>, LogWriter);
 
 /// Lets the member work, and readers with it. Answers how many calls were answered.
 fn work((member, log): &mut Alive, now_ms: u64) -> Result<usize, String> {
-    member.tick(now_ms).and_then(|()| member.turn_with(log)).map_err(|e| e.to_string())?;
+    member.tick(now_ms);
+    member.turn_with(log).map_err(|e| e.to_string())?;
     let mut outputs = Vec::new();
     member.take_outputs(&mut outputs);
     let mut answered = 0;

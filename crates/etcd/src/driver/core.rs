@@ -304,8 +304,8 @@ impl Core {
         if self.first_election.is_due(now, &self.peers) {
             self.member.hasten_election();
         }
-        let compacts = self.member.compacts_at(now).then(Instant::now);
-        self.member.tick(now)?;
+        let compacts = self.member.compacts_index().then(Instant::now);
+        self.member.tick(now);
         if let Some(begun) = compacts {
             let took = begun.elapsed();
             metrics::COMPACTION_PAUSE.observe(took.as_secs_f64() * 1000.0);

@@ -92,8 +92,8 @@ table! {
     HASH: Histogram = Histogram::exponential(0.01, 2.0, 15), "etcd_mvcc_hash_duration_seconds", "Hashes of the database.";
     HASH_KV: Histogram = Histogram::exponential(0.01, 2.0, 15), "etcd_mvcc_hash_rev_duration_seconds", "Hashes of the keys.";
     OPEN_READS: Gauge = Gauge::new(), "etcd_mvcc_db_open_read_transactions", "Views of the page store that are read now.";
-    INDEX_COMPACTION_PAUSE: Histogram = Histogram::exponential(0.5, 2.0, 14), "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "Steps of a compaction in the index, which count with those in the records: without observations.";
-    COMPACTION_PAUSE: Histogram = Histogram::exponential(1.0, 2.0, 13), "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", "Steps of a compaction: the member does nothing else meanwhile.";
+    INDEX_COMPACTION_PAUSE: Histogram = Histogram::exponential(0.5, 2.0, 14), "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "Without observations: steps through the index count as pauses of the database's compaction.";
+    COMPACTION_PAUSE: Histogram = Histogram::exponential(1.0, 2.0, 13), "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", "Steps of a compaction through the index: the member does nothing else meanwhile.";
     COMPACTION_TOTAL: Histogram = Histogram::exponential(100.0, 2.0, 14), "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", "Compactions.";
     COMPACTION_LAST: Gauge = Gauge::new(), "etcd_debugging_mvcc_db_compaction_last", "When a compaction last ended, seconds since 1970.";
     COMPACTION_KEYS: Counter = Counter::new(), "etcd_debugging_mvcc_db_compaction_keys_total", "Revisions that compactions removed.";

@@ -5,7 +5,7 @@
 //! the bucket `members` already holds what they did.
 
 use super::checkpoint::Checkpointing;
-use super::{Config, Member, force, install, leases, membership, peers, replies, roll, versions};
+use super::{Config, Member, compaction, force, install, leases, membership, peers, roll, versions};
 use crate::autocompact::AutoCompactor;
 use crate::{Fatal, IdGenerator, Layout, LogTask, LogWriter};
 use api::pb::etcdserverpb::Metadata;
@@ -423,7 +423,7 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
         lessor,
         leases: leases::Keeper::default(),
         compactor: config.auto_compaction.map(|policy| AutoCompactor::new(policy, boot.now_ms)),
-        compaction: replies::Compacting::default(),
+        compaction: compaction::Compacting::new(&config),
         checkpointing: Checkpointing::new(snapshotter, snapshot.index, boot.now_ms),
         versions: versions::Versions::default(),
         leads: None,
@@ -435,9 +435,6 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
         store,
         applied,
     };
-    if member.store.compaction_pending() {
-        member.compaction.start(boot.now_ms);
-    }
     if let Some(cluster) = member.applied.cluster_version().and_then(Version::parse) {
         member.leave_v2_behind(cluster);
     }

@@ -2,7 +2,7 @@
 //!
 //! Order, each step durable before the next: page store at index i → HardState.commit ≥ i → `.snap` → WAL snapshot
 //! record → older log released. The second is synced when the job is made, since i is applied and so committed.
-//! Snapshots for users, defragmentation and physical compactions wait for a checkpoint; all run one at a time.
+//! Snapshots for users, defragmentation and a compaction's deletions wait for a checkpoint; all run one at a time.
 
 use super::install::{Install, Installed};
 use super::{Member, Output};
@@ -14,9 +14,6 @@ use wal::snap::Snapshotter;
 
 /// How much more memory than [`super::Config::checkpoint_bytes`] changes may take when they are mostly deletions.
 const DELETIONS_WEIGH_LESS: usize = 4;
-/// … and how much more of the page store deletions may make a checkpoint read and write anew, which it does in memory: of records of
-/// 300 bytes that is as many as the other limit is of.
-const THINNED_WEIGHS_LESS: usize = 16;
 /// Segments and `.snap` files beyond their maximum are deleted this often (etcd `purgeFileInterval`).
 const PURGE_INTERVAL_MS: u64 = 30_000;
 /// Pages that a checkpoint writes beside what changed (branches, metas, a `.snap`), bytes.
@@ -31,9 +28,7 @@ pub struct Checkpointing<T> {
     pub(super) running: bool,
     /// The next one, until the log is durable up to the commit index that its `.snap` rests on.
     waiting: Option<Box<CheckpointJob>>,
-    /// A checkpoint is wanted now, whatever the overlay holds.
-    pub(super) force: bool,
-    /// … and a `.snap` with it.
+    /// A checkpoint is wanted now, whatever the overlay holds, and a `.snap` with it.
     pub(super) force_snapshot: bool,
     /// Up to here entries may be of members of 3.5. They are sent to nobody.
     pub(super) last_v2: u64,
@@ -61,7 +56,6 @@ impl<T> Checkpointing<T> {
         Checkpointing {
             running: false,
             waiting: None,
-            force: false,
             force_snapshot: false,
             last_v2: 0,
             snapshots: Vec::new(),
@@ -241,7 +235,8 @@ impl<T> Member<T> {
         let (paused, has_room) =
             (c.again_ms.is_some_and(|again_ms| self.now_ms < again_ms), self.has_room_for_checkpoint());
         self.store_room = c.again_ms.is_none() && has_room;
-        if paused || !has_room {
+        // A sweep may delete what there is no room for.
+        if paused || !(has_room || self.is_sweep_due()) {
             // What it deletes may be room.
             if std::mem::take(&mut self.checkpointing.purge_due) {
                 let purge = Some(self.purge());
@@ -253,8 +248,8 @@ impl<T> Member<T> {
         let index = self.applied.index();
         let behind = index.saturating_sub(c.snapshot_index);
         let snapshot_due = index > c.snapshot_index && (c.force_snapshot || behind > self.config.snapshot_count);
-        let checkpoint = self.store.freeze();
-        self.compaction.frozen();
+        let sweep = self.begin_sweep();
+        let checkpoint = self.store.freeze_and_sweep(sweep);
         let defragment = match self.checkpointing.defragments.is_empty() {
             true => None,
             false => Some(self.store.defragment()),
@@ -264,7 +259,6 @@ impl<T> Member<T> {
         self.snapshots.frozen(envelope);
         let c = &mut self.checkpointing;
         c.frozen_index = index;
-        c.force = false;
         c.force_snapshot = false;
         c.serving_snapshots = std::mem::take(&mut c.snapshots);
         c.serving_defragments = std::mem::take(&mut c.defragments);
@@ -317,20 +311,14 @@ impl<T> Member<T> {
     fn checkpoint_due(&self) -> bool {
         let c = &self.checkpointing;
         let clients = !c.snapshots.is_empty() || !c.defragments.is_empty();
-        let asked = c.force || c.force_snapshot || c.purge_due || clients || self.snapshots.are_wanted();
+        let asked = c.force_snapshot || c.purge_due || clients || self.snapshots.are_wanted();
         let max = self.config.checkpoint_bytes;
-        let full = self.store.new_bytes() >= max
-            || self.store.overlay_bytes() >= max.saturating_mul(DELETIONS_WEIGH_LESS)
-            || self.is_thinned();
+        let full =
+            self.store.new_bytes() >= max || self.store.overlay_bytes() >= max.saturating_mul(DELETIONS_WEIGH_LESS);
         let old = self.store.is_ahead() && self.now_ms >= c.since_ms + self.config.checkpoint_ms;
         let waiting = self.applied.index().saturating_sub(c.frozen_index);
         let many = self.store.is_ahead() && self.config.choices.checkpoint_entries.is_some_and(|n| waiting >= n);
-        asked || full || old || many
-    }
-
-    /// Whether deletions have made so much work for the next checkpoint that a compaction has to wait until it begins.
-    pub(super) fn is_thinned(&self) -> bool {
-        self.store.thinned_bytes() >= self.config.checkpoint_bytes.saturating_mul(THINNED_WEIGHS_LESS)
+        asked || full || old || many || self.is_sweep_due()
     }
 
     /// A checkpoint that would surely find no room is not begun: the log has what it would write. Changes stay in memory meanwhile,
@@ -370,6 +358,7 @@ impl<T> Member<T> {
     pub(super) fn settle_job(&mut self) -> Result<(), Fatal> {
         let Some(done) = self.finished.take() else { return Ok(()) };
         self.checkpointing.force_snapshot |= done.force_snapshot;
+        let compacted = done.checkpoint.as_ref().and_then(|c| c.swept()).and_then(|swept| self.end_sweep(swept));
         match (done.checkpoint, &done.refused) {
             (Some(checkpoint), Some(e)) => self.thaw(checkpoint, e),
             (Some(checkpoint), None) => {
@@ -391,7 +380,6 @@ impl<T> Member<T> {
         let snapshots = std::mem::take(&mut c.serving_snapshots);
         let defragments = std::mem::take(&mut c.serving_defragments);
         self.publish();
-        self.settle_physical_compactions();
         self.send_snapshots();
         self.out.extend(snapshots.into_iter().map(|ticket| Output::Snapshot { ticket }));
         for ticket in defragments {
@@ -402,6 +390,7 @@ impl<T> Member<T> {
             Some(installed) => self.installed(installed),
             None => self.settle_logged(),
         }
+        self.settle_physical_compactions(compacted);
         Ok(())
     }
 
@@ -411,9 +400,8 @@ impl<T> Member<T> {
         self.store.thaw(checkpoint);
         self.snapshots.thawed();
         self.snapshots.follow_leadership(self.leads);
-        let is_awaited = self.compaction.thawed();
+        self.compaction.thawed(self.now_ms + FULL_PAUSE_MS);
         let c = &mut self.checkpointing;
-        c.force |= is_awaited;
         c.snapshots.append(&mut c.serving_snapshots);
         c.defragments.append(&mut c.serving_defragments);
         c.again_ms = Some(self.now_ms + FULL_PAUSE_MS);

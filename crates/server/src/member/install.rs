@@ -285,9 +285,6 @@ impl<T> Member<T> {
         }
         (self.checkpointing.snapshot_index, self.checkpointing.recorded) = (metadata.index, metadata.index);
         self.checkpointing.since_ms = self.now_ms;
-        if self.store.compaction_pending() {
-            self.compaction.start(self.now_ms);
-        }
         self.members_changed();
         tracing::info!(
             "incoming-leader-snapshot-index" = metadata.index,

@@ -11,6 +11,7 @@
 mod admit;
 mod boot;
 mod checkpoint;
+mod compaction;
 mod figures;
 mod force;
 mod held;
@@ -70,7 +71,7 @@ pub struct Config {
     /// Bytes; ≤ 0 = no quota.
     pub quota_bytes: i64,
     pub auto_compaction: Option<Policy>,
-    /// Revisions that a compaction deletes in `compaction_sleep_ms`, spread evenly.
+    /// Revisions that a compaction looks at in `compaction_sleep_ms`, on average.
     pub compaction_batch: usize,
     pub compaction_sleep_ms: u64,
     /// Changes of membership that could cost the quorum are refused.
@@ -79,7 +80,7 @@ pub struct Config {
     pub lease_checkpoint_ms: Option<u64>,
     pub choices: Choices,
     /// A checkpoint starts when changes wait that will take so many bytes in the page store; they go to its end, so that
-    /// many small checkpoints cost as much as few large ones. Deletions hit any page: a compaction's wait until all
+    /// many small checkpoints cost as much as few large ones. Deletions, and what was replaced again, wait until all
     /// changes together take four times as much memory …
     pub checkpoint_bytes: usize,
     /// … or the oldest change waits so long.
@@ -230,7 +231,7 @@ pub struct Member<T> {
     lessor: Lessor,
     leases: leases::Keeper<T>,
     compactor: Option<AutoCompactor>,
-    compaction: replies::Compacting<T>,
+    compaction: compaction::Compacting<T>,
     checkpointing: Checkpointing<T>,
     versions: versions::Versions,
     /// The term in which this member leads, as far as it has taken notice.
@@ -248,7 +249,7 @@ impl<T> Member<T> {
         if self.has_backlog() {
             return self.now_ms;
         }
-        self.next_tick_ms.min(self.compaction.due_ms()).max(self.now_ms)
+        self.next_tick_ms.min(self.compaction_due_ms()).max(self.now_ms)
     }
 
     /// Whether more leases have expired, or more was committed, than one turn deals with.
@@ -257,7 +258,7 @@ impl<T> Member<T> {
     }
 
     /// Time passed.
-    pub fn tick(&mut self, now_ms: u64) -> Result<(), Fatal> {
+    pub fn tick(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
         let mut ticks = 0;
         while self.next_tick_ms <= self.now_ms {
@@ -288,22 +289,12 @@ impl<T> Member<T> {
                 self.log_tasks.push(LogTask::LookForRoom);
             }
         }
-        self.tick_compaction()
+        self.tick_compaction();
     }
 
     /// Whether an entry is half applied; the published state has nothing of it.
     pub fn is_half_way(&self) -> bool {
         self.store.is_half_way()
-    }
-
-    /// Whether revisions are being deleted.
-    pub fn is_compacting(&self) -> bool {
-        self.compaction.running
-    }
-
-    /// Whether a step of a compaction is due: a tick then takes longer.
-    pub fn compacts_at(&self, now_ms: u64) -> bool {
-        self.compaction.due_ms() <= now_ms
     }
 
     /// The newest published state.

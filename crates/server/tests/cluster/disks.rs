@@ -132,11 +132,12 @@ fn a_compaction_among_large_values_waits_for_checkpoints() {
         world.run_jobs();
     }
     assert!(world.answer(leader, Request::Compact(pb::CompactionRequest { revision: 1801, physical: false })).is_ok());
-    // Five times the ticks that its steps take. One checkpoint takes 16 MiB and does not end, as much waits for the next.
-    world.pass(10_000);
-    assert!(world.node(leader).member.is_compacting(), "two checkpoints would have to write 45 MB");
+    for _ in ["the first batch", "16 MiB", "16 MiB"] {
+        world.pass(1000);
+        world.run_jobs();
+        assert!(world.node(leader).member.is_compacting(), "three checkpoints would have to write 45 MB");
+    }
     world.run_jobs();
-    world.pass(2000);
     assert!(!world.node(leader).member.is_compacting());
 }
 
@@ -151,7 +152,7 @@ fn a_compaction_makes_room_where_there_is_little() {
     }
     world.node(leader).disk.inject(Fault::Full(3 << 20));
     assert!(world.answer(leader, Request::Compact(pb::CompactionRequest { revision: 901, physical: false })).is_ok());
-    for _ in ["the first 16 MB", "the rest"] {
+    for _ in ["the first batch", "the rest"] {
         world.pass(3000);
         world.run_jobs();
     }
@@ -223,7 +224,7 @@ fn a_leader_that_wakes_up_does_not_take_its_disk_for_stuck() {
     world.stuck.insert(leader);
     world.ask(leader, Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
     let now_ms = world.now_ms;
-    world.node(leader).member.tick(now_ms).unwrap();
+    world.node(leader).member.tick(now_ms);
     assert_eq!(world.node(leader).member.raft().basic_status().transferee, 0);
 }
 

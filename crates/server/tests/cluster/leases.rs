@@ -26,11 +26,11 @@ fn a_leader_that_was_paused_does_not_have_leases_revoked_by_its_successor() {
     world.nodes.insert(old, paused);
     let now_ms = world.now_ms;
     // The new leader's heartbeat, then the clock.
-    world.node(new).member.tick(now_ms + TICK_MS).unwrap();
+    world.node(new).member.tick(now_ms + TICK_MS);
     for message in world.work(new) {
         world.carry(message);
     }
-    world.node(old).member.tick(now_ms + TICK_MS).unwrap();
+    world.node(old).member.tick(now_ms + TICK_MS);
     world.settle();
     world.pass(1000);
     assert!(world.node(new).member.applied().lease(7).is_some(), "it was renewed a second ago");

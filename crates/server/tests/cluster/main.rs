@@ -337,7 +337,7 @@ fn a_leader_that_died_is_removed_while_the_others_elect() {
     for _ in 0..4 * ELECTION_TICKS {
         world.now_ms += TICK_MS;
         let now_ms = world.now_ms;
-        others.iter().for_each(|id| world.node(*id).member.tick(now_ms).unwrap());
+        others.iter().for_each(|id| world.node(*id).member.tick(now_ms));
         if world.node(others[0]).member.leader() == 0 {
             break;
         }

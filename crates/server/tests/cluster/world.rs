@@ -246,7 +246,7 @@ impl World {
         for _ in 0..ms / TICK_MS {
             self.now_ms += TICK_MS;
             let now = self.now_ms;
-            self.nodes.values_mut().for_each(|node| node.member.tick(now).unwrap());
+            self.nodes.values_mut().for_each(|node| node.member.tick(now));
             let arrived: Vec<_> = self.late.extract_if(.., |(at_ms, _)| *at_ms <= now).collect();
             arrived.into_iter().for_each(|(_, message)| self.bring(message));
             self.settle();

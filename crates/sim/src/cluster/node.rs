@@ -303,7 +303,7 @@ impl Process {
         for input in std::mem::take(&mut self.inbox) {
             self.hear(now_ms, input)?;
         }
-        self.member.tick(now_ms)?;
+        self.member.tick(now_ms);
         self.member.turn()?;
         Ok(effects(&mut self.member))
     }

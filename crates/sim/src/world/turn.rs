@@ -17,7 +17,8 @@ impl World {
         }
         let now = self.now_ms;
         let (Some(member), Some(log)) = (&mut self.member, &mut self.log) else { return Err("no member".into()) };
-        match member.tick(now).and_then(|()| member.turn_with(log)) {
+        member.tick(now);
+        match member.turn_with(log) {
             Ok(()) => self.take_outputs(),
             Err(e) => self.died(&e),
         }

@@ -10,7 +10,7 @@ use pb::request_op::Request;
 use prost::Message as _;
 use std::path::Path;
 use std::sync::Arc;
-use store::{Applied, Change, Options, Reply, Store};
+use store::{Applied, Change, Options, Phase, Reply, Store, SweepLimit};
 
 pub struct World {
     pub disk: SimDisk,
@@ -78,7 +78,26 @@ impl World {
     /// Compacts to the end.
     pub fn compact(&mut self, revision: i64) {
         self.schedule(revision).unwrap();
-        while !self.store.compaction_step(1000, 1000).unwrap().done {}
+        while !self.compaction_step(1000) {}
+    }
+
+    /// So many keys of the index, or a checkpoint that sweeps as many records. Whether all compactions are finished.
+    pub fn compaction_step(&mut self, batch: usize) -> bool {
+        match self.store.compaction_phase() {
+            Some(Phase::Index) => self.store.compact_index(batch),
+            Some(Phase::Records) => drop(self.sweep(SweepLimit { records: batch, bytes: usize::MAX })),
+            None => {}
+        }
+        self.store.compaction_phase().is_none()
+    }
+
+    /// The records that it looked at.
+    pub fn sweep(&mut self, limit: SweepLimit) -> usize {
+        let mut checkpoint = self.store.freeze_and_sweep(Some(limit)).unwrap();
+        checkpoint.run(&|_| ()).unwrap();
+        let records = checkpoint.swept().unwrap().records();
+        self.store.checkpointed(checkpoint).unwrap();
+        records
     }
 
     pub fn checkpoint(&mut self) {

@@ -1,0 +1,196 @@
+//! The pace of a compaction, and who waits for its end.
+//!
+//! Its index is gone through here, a step a turn. Its records are swept by checkpoints, each of which takes the batches that
+//! `--compaction-batch-limit` and `--compaction-sleep-interval` have allowed since the one before began. A commit for each batch would
+//! be 200 syncs a second beside the log's: so the pauses double, and a short compaction is still over as soon as Go's.
+
+use super::Member;
+use crate::Response;
+use api::pb::etcdserverpb as pb;
+use store::{Phase, SweepLimit, Swept};
+
+/// Steps through the index that a turn takes at once, however late it is. One takes some 100 µs.
+const INDEX_STEPS_MAX: u64 = 16;
+/// From one sweep to the next at most, unless the operator's pause is longer.
+const PAUSE_MAX_MS: u64 = 320;
+/// Batches of one sweep, however long it had to wait: other changes wait for its end in memory.
+const BATCHES_MAX: u64 = 128;
+/// Bytes of records that a sweep looks at, in [`super::Config::checkpoint_bytes`]: it may have to write nearly all anew, and does
+/// that in memory.
+const CHECKPOINTS_WORTH: usize = 16;
+
+/// What the member knows of a compaction beside the store.
+#[derive(Debug)]
+pub struct Compacting<T> {
+    /// When the last step through the index was; `None` before the first.
+    stepped_ms: Option<u64>,
+    pace: Pace,
+    /// Physical compactions.
+    waiting: Vec<Physical<T>>,
+}
+
+/// It is answered when the records up to `revision` are swept.
+#[derive(Debug)]
+struct Physical<T> {
+    revision: i64,
+    ticket: T,
+    result: Result<pb::CompactionResponse, api::Error>,
+}
+
+/// Of sweeps.
+#[derive(Debug)]
+struct Pace {
+    /// Records a pause; neither is 0.
+    batch: usize,
+    sleep_ms: u64,
+    /// From when the next batch may go …
+    allowed_ms: u64,
+    /// … and from when a checkpoint is made for it.
+    due_ms: u64,
+    /// When the last checkpoint began.
+    begun_ms: u64,
+}
+
+impl Pace {
+    fn new(batch: usize, sleep_ms: u64) -> Pace {
+        Pace { batch: batch.max(1), sleep_ms: sleep_ms.max(1), allowed_ms: 0, due_ms: 0, begun_ms: 0 }
+    }
+
+    /// One batch, at that time.
+    fn start(&mut self, at_ms: u64) {
+        (self.allowed_ms, self.due_ms) = (at_ms, at_ms);
+    }
+
+    /// A checkpoint begins; the records that it may look at, if any.
+    fn begin(&mut self, now_ms: u64) -> Option<usize> {
+        self.begun_ms = now_ms;
+        let batches = (1 + now_ms.checked_sub(self.allowed_ms)? / self.sleep_ms).min(BATCHES_MAX);
+        Some(self.batch.saturating_mul(batches as usize))
+    }
+
+    /// It looked at so many.
+    fn end(&mut self, records: usize) {
+        let pause_ms = self.sleep_ms.saturating_mul(2 * records.div_ceil(self.batch) as u64).min(PAUSE_MAX_MS);
+        self.allowed_ms = self.begun_ms.saturating_add(self.sleep_ms);
+        self.due_ms = self.allowed_ms.max(self.begun_ms + pause_ms);
+    }
+}
+
+impl<T> Compacting<T> {
+    pub fn new(config: &super::Config) -> Self {
+        let pace = Pace::new(config.compaction_batch, config.compaction_sleep_ms);
+        Compacting { stepped_ms: None, pace, waiting: Vec::new() }
+    }
+
+    pub fn drain(&mut self) -> Vec<T> {
+        self.waiting.drain(..).map(|physical| physical.ticket).collect()
+    }
+
+    /// A checkpoint found no room. The next one, at that time, needs little for its sweep, and makes some for those that follow.
+    pub fn thawed(&mut self, again_ms: u64) {
+        self.pace.start(again_ms);
+    }
+}
+
+impl<T> Member<T> {
+    /// Whether revisions are being deleted.
+    pub fn is_compacting(&self) -> bool {
+        self.store.compaction_phase().is_some()
+    }
+
+    /// Whether a tick takes a step through the index, and so takes longer.
+    pub fn compacts_index(&self) -> bool {
+        self.store.compaction_phase() == Some(Phase::Index)
+    }
+
+    /// When a tick, or the turn behind it, has something to do for a compaction.
+    pub(super) fn compaction_due_ms(&self) -> u64 {
+        match self.store.compaction_phase() {
+            Some(Phase::Index) => self.now_ms,
+            Some(Phase::Records) if !self.checkpointing.running => {
+                self.compaction.pace.due_ms.max(self.checkpointing.again_ms.unwrap_or(0))
+            }
+            Some(Phase::Records) | None => u64::MAX,
+        }
+    }
+
+    pub(super) fn tick_compaction(&mut self) {
+        if !self.compacts_index() || self.store.is_half_way() {
+            return;
+        }
+        // Steps keep their share of turns that are long.
+        let late_ms = self.now_ms - self.compaction.stepped_ms.unwrap_or(self.now_ms);
+        self.store.compact_index(self.compaction.pace.batch.saturating_mul(late_ms.clamp(1, INDEX_STEPS_MAX) as usize));
+        self.compaction.stepped_ms = self.compacts_index().then_some(self.now_ms);
+        self.compaction.pace.start(self.now_ms);
+    }
+
+    /// Whether a compaction waits for a checkpoint to begin.
+    pub(super) fn is_sweep_due(&self) -> bool {
+        self.store.compaction_phase() == Some(Phase::Records) && self.compaction_due_ms() <= self.now_ms
+    }
+
+    /// How far a checkpoint that begins now may go with a compaction.
+    pub(super) fn begin_sweep(&mut self) -> Option<SweepLimit> {
+        let bytes = self.config.checkpoint_bytes.saturating_mul(CHECKPOINTS_WORTH);
+        self.compaction.pace.begin(self.now_ms).map(|records| SweepLimit { records, bytes })
+    }
+
+    /// A sweep is durable; the revision of its compaction, if that is finished.
+    pub(super) fn end_sweep(&mut self, swept: &Swept) -> Option<i64> {
+        self.compaction.pace.end(swept.records());
+        swept.finished()
+    }
+
+    /// The answer comes when the newest compaction is finished.
+    pub(super) fn await_compaction(&mut self, ticket: T, result: Result<pb::CompactionResponse, api::Error>) {
+        self.compaction.waiting.push(Physical { revision: self.store.compact_revision(), ticket, result });
+    }
+
+    /// Answers who waited for the compaction that is `finished`; or for any, if a leader's database has done them all.
+    pub(super) fn settle_physical_compactions(&mut self, finished: Option<i64>) {
+        let finished = if self.is_compacting() { finished } else { Some(i64::MAX) };
+        let done: Vec<_> = self.compaction.waiting.extract_if(.., |p| Some(p.revision) <= finished).collect();
+        for Physical { ticket, result, .. } in done {
+            self.reply(ticket, result.map(Response::Compact));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Pace;
+
+    /// When each of the first sweeps begins, and its records, if each takes so long.
+    fn sweeps<const N: usize>(mut pace: Pace, takes_ms: u64) -> [(u64, usize); N] {
+        let mut now_ms = 0;
+        [(); N].map(|()| {
+            let begun_ms = now_ms.max(pace.due_ms);
+            let records = pace.begin(begun_ms).unwrap();
+            pace.end(records);
+            now_ms = begun_ms + takes_ms;
+            (begun_ms, records)
+        })
+    }
+
+    #[test]
+    fn sweeps_keep_the_operators_pace_in_ever_fewer_commits() {
+        let doubling = [(0, 1000), (20, 2000), (60, 4000), (140, 8000), (300, 16_000), (620, 32_000), (940, 32_000)];
+        assert_eq!(sweeps(Pace::new(1000, 10), 1), doubling);
+        assert_eq!(sweeps(Pace::new(8, 5000), 1), [(0, 8), (5000, 8), (10_000, 8)]);
+    }
+
+    #[test]
+    fn slow_checkpoints_make_up_for_it_within_a_limit() {
+        assert_eq!(sweeps(Pace::new(1000, 10), 500), [(0, 1000), (500, 50_000), (1000, 50_000)]);
+        assert_eq!(sweeps(Pace::new(1000, 10), 9000), [(0, 1000), (9000, 128_000)]);
+    }
+
+    #[test]
+    fn a_checkpoint_within_a_pause_does_not_sweep() {
+        let mut pace = Pace::new(1000, 10);
+        pace.begin(100);
+        pace.end(1000);
+        assert_eq!([109, 110].map(|now_ms| pace.begin(now_ms)), [None, Some(1000)]);
+    }
+}
