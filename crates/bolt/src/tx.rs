@@ -260,8 +260,8 @@ impl WriteTx {
         root.delete(&mut self.pages, key)
     }
 
-    /// Shows `judge` the pairs from `from` on, ascending, and deletes those that it says. Each page is read once; what is left of
-    /// thinned ones is packed as [`Fill::Append`] does. Until the commit it keeps its whole page in memory.
+    /// Shows `judge` the pairs from `from` on, ascending, and deletes those that it says. A page that loses some, but not all,
+    /// is in memory until the commit; those that become small are merged, and split as [`Fill::Append`] says.
     pub fn sweep(&mut self, bucket: &[u8], from: &[u8], judge: Judge<'_>) -> Result<(), Error> {
         self.bucket(bucket)?;
         let bucket = self.buckets.get_mut(bucket).ok_or(Error::Misuse("no such bucket"))?;

@@ -431,9 +431,9 @@ impl World {
         }
     }
 
-    /// Whether a compaction has anything left to do: its next batch is due after the pause, which is shorter than a tick.
-    fn compacting(&self) -> bool {
-        self.member.as_ref().is_some_and(|m| m.next_tick_ms() <= self.now_ms + COMPACTION_PAUSE_MS)
+    /// Whether a compaction has anything left to do, or something else is due as soon as a batch of one would be.
+    fn is_busy(&self) -> bool {
+        self.member.as_ref().is_some_and(|m| m.is_compacting() || m.next_tick_ms() <= self.now_ms + COMPACTION_PAUSE_MS)
     }
 
     /// Without faults everything asked is answered, watchers are owed nothing, and the state is the model's.
@@ -444,7 +444,7 @@ impl World {
             self.armed = false;
         }
         for round in 0.. {
-            let busy = self.compacting();
+            let busy = self.is_busy();
             self.now_ms += if busy { COMPACTION_PAUSE_MS } else { 230 };
             self.work()?;
             self.advance_job()?;

@@ -172,14 +172,18 @@ impl KeyIndex {
     }
 }
 
-/// The revisions, at or below a compaction's, of which it keeps a record; a bit each, in words of 64 main revisions.
+/// The revisions, at or below a compaction's, of which it keeps a record; a bit each.
 #[derive(Debug, Default)]
-pub struct Kept(BTreeMap<Rev, u64>);
+pub struct Kept(BTreeMap<(i64, Option<i64>), u64>);
 
 impl Kept {
-    /// The word of a revision, and its bit there.
-    fn place(rev: Rev) -> (Rev, u64) {
-        (Rev { main: rev.main.div_euclid(64), ..rev }, 1 << rev.main.rem_euclid(64))
+    /// The word of a revision, and its bit there. The first changes of 64 main revisions share one, and so do 64 further changes of
+    /// one: a deletion may have a million.
+    fn place(rev: Rev) -> ((i64, Option<i64>), u64) {
+        match rev.sub {
+            0 => ((rev.main.div_euclid(64), None), 1 << rev.main.rem_euclid(64)),
+            sub => ((rev.main, Some(sub.div_euclid(64))), 1 << sub.rem_euclid(64)),
+        }
     }
 
     fn insert(&mut self, rev: Rev) {

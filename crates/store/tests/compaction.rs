@@ -148,12 +148,12 @@ fn a_sweep_that_was_thawed_or_cut_off_by_a_restart_is_made_again() {
 #[test]
 fn of_one_transactions_records_only_those_that_are_newest_stay() {
     let mut world = World::new(Options::default());
-    world.txn(["a", "b", "c"].map(|key| world::put(key, "old")).into()).unwrap();
-    world.put("b", "new").unwrap();
+    world.txn((0..200).map(|n| world::put(&format!("k{n}"), "old")).collect()).unwrap();
+    world.txn([0, 1, 64, 130].map(|n| world::put(&format!("k{n}"), "new")).into()).unwrap();
     world.compact(3);
     let changes = world.publish().0.changes_since(1).unwrap();
     let events: Vec<_> = changes.iter().map(|change| change.events.len()).collect();
-    assert_eq!(events, [2, 1]);
+    assert_eq!(events, [196, 4]);
     world.store.verify().unwrap();
 }
 

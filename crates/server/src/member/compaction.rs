@@ -2,7 +2,7 @@
 //!
 //! Its index is gone through here, a step a turn. Its records are swept by checkpoints, each of which takes the batches that
 //! `--compaction-batch-limit` and `--compaction-sleep-interval` have allowed since the one before began. A commit for each batch would
-//! be 200 syncs a second beside the log's: so the pauses double, and a short compaction is still over as soon as Go's.
+//! be 200 syncs a second beside the log's: so the pauses double, up to a third of a second; a compaction ends that much later at most.
 
 use super::Member;
 use crate::Response;
@@ -47,13 +47,15 @@ struct Pace {
     allowed_ms: u64,
     /// … and from when a checkpoint is made for it.
     due_ms: u64,
-    /// When the last checkpoint began.
-    begun_ms: u64,
+    /// When the last of the batches was allowed that the newest checkpoint may take.
+    taken_ms: u64,
+    /// The next checkpoint takes as many as any may.
+    goes_far: bool,
 }
 
 impl Pace {
     fn new(batch: usize, sleep_ms: u64) -> Pace {
-        Pace { batch: batch.max(1), sleep_ms: sleep_ms.max(1), allowed_ms: 0, due_ms: 0, begun_ms: 0 }
+        Pace { batch: batch.max(1), sleep_ms: sleep_ms.max(1), allowed_ms: 0, due_ms: 0, taken_ms: 0, goes_far: false }
     }
 
     /// One batch, at that time.
@@ -63,16 +65,19 @@ impl Pace {
 
     /// A checkpoint begins; the records that it may look at, if any.
     fn begin(&mut self, now_ms: u64) -> Option<usize> {
-        self.begun_ms = now_ms;
-        let batches = (1 + now_ms.checked_sub(self.allowed_ms)? / self.sleep_ms).min(BATCHES_MAX);
+        let pauses = now_ms.checked_sub(self.allowed_ms)? / self.sleep_ms;
+        self.taken_ms = self.allowed_ms + pauses * self.sleep_ms;
+        let batches = if self.goes_far { BATCHES_MAX } else { BATCHES_MAX.min(1 + pauses) };
         Some(self.batch.saturating_mul(batches as usize))
     }
 
     /// It looked at so many.
     fn end(&mut self, records: usize) {
-        let pause_ms = self.sleep_ms.saturating_mul(2 * records.div_ceil(self.batch) as u64).min(PAUSE_MAX_MS);
-        self.allowed_ms = self.begun_ms.saturating_add(self.sleep_ms);
-        self.due_ms = self.allowed_ms.max(self.begun_ms + pause_ms);
+        let batches = BATCHES_MAX.min(2 * records.div_ceil(self.batch) as u64);
+        let pause_ms = self.sleep_ms.saturating_mul(batches).min(PAUSE_MAX_MS);
+        self.allowed_ms = self.taken_ms.saturating_add(self.sleep_ms);
+        self.due_ms = self.allowed_ms.max(self.taken_ms + pause_ms);
+        self.goes_far = false;
     }
 }
 
@@ -86,9 +91,11 @@ impl<T> Compacting<T> {
         self.waiting.drain(..).map(|physical| physical.ticket).collect()
     }
 
-    /// A checkpoint found no room. The next one, at that time, needs little for its sweep, and makes some for those that follow.
+    /// A checkpoint found no room, and the next is at that time. What helps depends on what lacks it, so they take turns: one batch needs
+    /// little and makes some for those that follow; going far may delete the changes that wait, before they are written.
     pub fn thawed(&mut self, again_ms: u64) {
         self.pace.start(again_ms);
+        self.pace.goes_far = !self.pace.goes_far;
     }
 }
 
@@ -178,6 +185,11 @@ mod tests {
         let doubling = [(0, 1000), (20, 2000), (60, 4000), (140, 8000), (300, 16_000), (620, 32_000), (940, 32_000)];
         assert_eq!(sweeps(Pace::new(1000, 10), 1), doubling);
         assert_eq!(sweeps(Pace::new(8, 5000), 1), [(0, 8), (5000, 8), (10_000, 8)]);
+        for sleep_ms in [1, 2, 7, 200, 319] {
+            let all = sweeps::<100>(Pace::new(1, sleep_ms), 1);
+            let records: usize = all.iter().map(|(_, records)| records).sum();
+            assert_eq!(records as u64, 1 + all[99].0 / sleep_ms, "a pause of {sleep_ms} ms");
+        }
     }
 
     #[test]
@@ -189,6 +201,7 @@ mod tests {
     #[test]
     fn a_checkpoint_within_a_pause_does_not_sweep() {
         let mut pace = Pace::new(1000, 10);
+        pace.start(100);
         pace.begin(100);
         pace.end(1000);
         assert_eq!([109, 110].map(|now_ms| pace.begin(now_ms)), [None, Some(1000)]);

@@ -291,3 +291,24 @@ fn who_lost_what_it_acknowledged_stops_before_it_votes() {
     let text = member.turn().unwrap_err().to_string();
     assert!(text.starts_with(&format!("tocommit({}) is out of range [lastIndex({last})]", last + 1)), "{text}");
 }
+
+#[test]
+fn a_compaction_deletes_what_there_is_no_room_to_write() {
+    let mut world = World::new(&[1]);
+    let leader = world.leader();
+    let put = || Request::Put(pb::PutRequest { key: "k".into(), value: vec![7; 2000].into(), ..Default::default() });
+    // Nine batches, none of them in the page store.
+    (0..900).for_each(|_| assert!(world.answer(leader, put()).is_ok()));
+    world.node(leader).disk.inject(Fault::Full(512 << 10));
+    world.run_jobs();
+    world.pass(2000);
+    assert_eq!(world.answer(leader, put()), Err(api::Error::NoSpace));
+    assert!(world.answer(leader, Request::Compact(pb::CompactionRequest { revision: 901, physical: false })).is_ok());
+    for _ in ["a batch", "as much as may be"] {
+        world.pass(3000);
+        world.run_jobs();
+    }
+    assert!(!world.node(leader).member.is_compacting());
+    let answer = world.answer(leader, put());
+    assert!(answer.is_ok(), "{answer:?}");
+}
