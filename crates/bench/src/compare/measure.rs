@@ -108,15 +108,16 @@ impl Figures {
         }
     }
 
-    /// p99 as a multiple of what it was before.
-    fn against_calm(&mut self, name: &'static str, one: &Samples, calm: &Samples) {
+    /// p99 as a multiple of what it was without a disturbance; `names` are those of that one's p50, p90 and p99.
+    fn against_calm(&mut self, name: &'static str, one: &Samples, calm: &Samples, names: [&'static str; 3]) {
+        self.note_errors(calm);
         if one.is_empty() || calm.is_empty() {
             self.errors.insert(format!("{name}: no request was answered in one of the two"), 1);
             return;
         }
         let calm = calm.distribution();
         self.push(name, one.distribution().percentile(99.0) / calm.percentile(99.0));
-        for (name, percentile) in [("before: p50 ms", 50.0), ("before: p90 ms", 90.0), ("before: p99 ms", 99.0)] {
+        for (name, percentile) in names.into_iter().zip([50.0, 90.0, 99.0]) {
             self.push(name, calm.percentile(percentile) * 1e3);
         }
     }
@@ -146,7 +147,10 @@ pub const P99: &str = "p99 ms";
 /// … of a server with itself, in the same run: as many clients, undisturbed, without watchers.
 pub const RATE_TO_FEW: &str = "rate ÷ that of 1000 clients";
 pub const P99_TO_CALM: &str = "p99 ÷ undisturbed";
+pub const P99_TO_CALM_AFTER: &str = "p99 ÷ undisturbed after";
 pub const PUT_P99_TO_CALM: &str = "put p99 ÷ unwatched";
+const BEFORE: [&str; 3] = ["before: p50 ms", "before: p90 ms", "before: p99 ms"];
+const AFTER: [&str; 3] = ["after: p50 ms", "after: p90 ms", "after: p99 ms"];
 pub const PUT_P99: &str = "put p99 ms";
 pub const RSS_ANON: &str = "RssAnon MiB";
 pub const RSS_ANON_RESTARTED: &str = "RssAnon restarted MiB";
@@ -297,8 +301,12 @@ impl Measure {
             }
         }
         figures.rate_and_times(&disturbed, elapsed);
-        figures.note_errors(&calm);
-        figures.against_calm(P99_TO_CALM, &disturbed, &calm);
+        figures.against_calm(P99_TO_CALM, &disturbed, &calm, BEFORE);
+        // The calm before it follows the copy of a large database, and a disk that is still restless of that flatters the ratio.
+        if let Disturbance::Compact { .. } = what {
+            std::thread::sleep(SETTLE);
+            figures.against_calm(P99_TO_CALM_AFTER, &disturbed, &together(&undisturbed(each)?), AFTER);
+        }
         // What the disturbance costs is not the puts'.
         if let Some([_, after]) = &servers {
             figures.memory(after);
@@ -346,8 +354,7 @@ impl Measure {
         figures.rate_and_times(&outcome.events, outcome.took);
         figures.puts(&outcome.puts, outcome.puts_took);
         if let Some(calm) = calm {
-            figures.note_errors(&calm);
-            figures.against_calm(PUT_P99_TO_CALM, &outcome.puts, &calm);
+            figures.against_calm(PUT_P99_TO_CALM, &outcome.puts, &calm, BEFORE);
         }
         figures.cost(&outcome.servers, outcome.own_cpu, outcome.events.len());
         Ok(figures)

@@ -2,7 +2,8 @@
 //! run.
 
 use super::measure::{
-    P99, P99_TO_CALM, PUT_P99_TO_CALM, RATE, RATE_TO_FEW, RESTART, RSS_ANON, RSS_ANON_RESTARTED, SERVER_CPU,
+    P99, P99_TO_CALM, P99_TO_CALM_AFTER, PUT_P99_TO_CALM, RATE, RATE_TO_FEW, RESTART, RSS_ANON, RSS_ANON_RESTARTED,
+    SERVER_CPU,
 };
 use super::table::{Results, median, ratios, rounded};
 use Bound::{AtLeast, AtMost};
@@ -61,6 +62,7 @@ const AGAINST_SECOND: &[Target] = &[
 /// The first server's own ratios.
 const AGAINST_ITSELF: &[Target] = &[
     (&["open-put-*"], P99_TO_CALM, AtMost(1.2)),
+    (&["open-put-compact"], P99_TO_CALM_AFTER, AtMost(1.2)),
     (&["watch-1-500", "watch-100-500"], PUT_P99_TO_CALM, AtMost(1.2)),
     (&["put-16000", "range-s-16000", "range-l-16000"], RATE_TO_FEW, AtLeast(0.8)),
 ];
