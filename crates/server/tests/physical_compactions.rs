@@ -154,3 +154,21 @@ fn a_compaction_is_answered_though_a_later_one_goes_on() {
         assert_eq!(answered, expected);
     }
 }
+
+#[test]
+fn the_index_is_gone_through_at_once_at_rest_and_a_step_a_millisecond_beside_writes() {
+    let mut world = World::new();
+    let put = |n: usize| Request::Put(pb::PutRequest { key: n.to_string().into(), ..Default::default() });
+    (0..5 * BATCH).for_each(|n| world.ask("put", put(n)));
+    world.ask("compaction", compaction(2));
+    world.pass(0);
+    assert!(world.member.compacts_at(world.now_ms));
+    world.member.call(world.now_ms, "put", put(0));
+    for _ in ["while it waits", "when it is applied"] {
+        assert!(!world.member.compacts_at(world.now_ms) && world.member.compacts_at(world.now_ms + 1));
+        world.pass(0);
+    }
+    world.pass(1);
+    (0..3).for_each(|_| world.pass(0));
+    assert_eq!(world.jobs.len(), 1, "five steps, and then the records");
+}

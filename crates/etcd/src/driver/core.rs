@@ -304,7 +304,7 @@ impl Core {
         if self.first_election.is_due(now, &self.peers) {
             self.member.hasten_election();
         }
-        let compacts = self.member.compacts_index().then(Instant::now);
+        let compacts = self.member.compacts_at(now).then(Instant::now);
         self.member.tick(now);
         if let Some(begun) = compacts {
             let took = begun.elapsed();

@@ -1,6 +1,6 @@
 //! The pace of a compaction, and who waits for its end.
 //!
-//! Its index is gone through here, a step a turn. Its records are swept by checkpoints, each of which takes the batches that
+//! Its index is gone through here, a step a turn, and beside writes a step a millisecond. Its records are swept by checkpoints, each of which takes the batches that
 //! `--compaction-batch-limit` and `--compaction-sleep-interval` have allowed since the one before began. A commit for each batch would
 //! be 200 syncs a second beside the log's: so the pauses double, up to a third of a second; a compaction ends that much later at most.
 
@@ -9,7 +9,9 @@ use crate::Response;
 use api::pb::etcdserverpb as pb;
 use store::{Phase, SweepLimit, Swept};
 
-/// Steps through the index that a turn takes at once, however late it is. One takes some 100 µs.
+/// Turns that are long take a step through the index, of some 100 µs, for so many ms of their length …
+const LATE_MS_PER_STEP: u64 = 2;
+/// … but no more than these.
 const INDEX_STEPS_MAX: u64 = 16;
 /// From one sweep to the next at most, unless the operator's pause is longer.
 const PAUSE_MAX_MS: u64 = 320;
@@ -22,8 +24,8 @@ const CHECKPOINTS_WORTH: usize = 16;
 /// What the member knows of a compaction beside the store.
 #[derive(Debug)]
 pub struct Compacting<T> {
-    /// When the last step through the index was; `None` before the first.
-    stepped_ms: Option<u64>,
+    /// When the last step through the index was, and which entry was applied then; `None` before the first.
+    stepped: Option<(u64, u64)>,
     pace: Pace,
     /// Physical compactions.
     waiting: Vec<Physical<T>>,
@@ -84,7 +86,7 @@ impl Pace {
 impl<T> Compacting<T> {
     pub fn new(config: &super::Config) -> Self {
         let pace = Pace::new(config.compaction_batch, config.compaction_sleep_ms);
-        Compacting { stepped_ms: None, pace, waiting: Vec::new() }
+        Compacting { stepped: None, pace, waiting: Vec::new() }
     }
 
     pub fn drain(&mut self) -> Vec<T> {
@@ -105,15 +107,19 @@ impl<T> Member<T> {
         self.store.compaction_phase().is_some()
     }
 
-    /// Whether a tick takes a step through the index, and so takes longer.
-    pub fn compacts_index(&self) -> bool {
-        self.store.compaction_phase() == Some(Phase::Index)
+    /// Whether a tick at that time takes a step through the index, and so takes longer.
+    pub fn compacts_at(&self, now_ms: u64) -> bool {
+        self.store.compaction_phase() == Some(Phase::Index) && self.compaction_due_ms() <= now_ms
     }
 
     /// When a tick, or the turn behind it, has something to do for a compaction.
     pub(super) fn compaction_due_ms(&self) -> u64 {
         match self.store.compaction_phase() {
-            Some(Phase::Index) => self.now_ms,
+            // A step with each turn would double the turns of a member that is busy.
+            Some(Phase::Index) => self
+                .compaction
+                .stepped
+                .map_or(0, |(at_ms, applied)| at_ms + u64::from(self.waiting() > 0 || self.applied.index() != applied)),
             Some(Phase::Records) if !self.checkpointing.running => {
                 self.compaction.pace.due_ms.max(self.checkpointing.again_ms.unwrap_or(0))
             }
@@ -122,13 +128,14 @@ impl<T> Member<T> {
     }
 
     pub(super) fn tick_compaction(&mut self) {
-        if !self.compacts_index() || self.store.is_half_way() {
+        if !self.compacts_at(self.now_ms) || self.store.is_half_way() {
             return;
         }
-        // Steps keep their share of turns that are long.
-        let late_ms = self.now_ms - self.compaction.stepped_ms.unwrap_or(self.now_ms);
-        self.store.compact_index(self.compaction.pace.batch.saturating_mul(late_ms.clamp(1, INDEX_STEPS_MAX) as usize));
-        self.compaction.stepped_ms = self.compacts_index().then_some(self.now_ms);
+        let late_ms = self.compaction.stepped.map_or(0, |(at_ms, _)| self.now_ms - at_ms);
+        let steps = (late_ms / LATE_MS_PER_STEP).clamp(1, INDEX_STEPS_MAX);
+        self.store.compact_index(self.compaction.pace.batch.saturating_mul(steps as usize));
+        let goes_on = self.store.compaction_phase() == Some(Phase::Index);
+        self.compaction.stepped = goes_on.then_some((self.now_ms, self.applied.index()));
         self.compaction.pace.start(self.now_ms);
     }
 
