@@ -68,6 +68,7 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("etcdctl/output/json.rs::base64", "writes"),
     ("bolt/tx.rs::bucket", "the name is the caller's; the pages are read by bolt/page.rs"),
     ("bolt/tx.rs::take", "takes a page that bolt/page.rs has read"),
+    ("bolt/node.rs::sweep", "goes through a page that bolt/page.rs has read"),
     ("rpc/peer/local.rs::read_at", "reads an image that is sent, as bytes"),
     ("etcd/driver/image.rs::read_at", "reads an image that is sent, as bytes"),
     ("etcd/driver/disk.rs::open", "hands a path on"),
