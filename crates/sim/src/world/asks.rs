@@ -181,6 +181,11 @@ impl World {
                 let known = seen == *before || seen == self.lease_and_keys(*id, *keys);
                 let passed = (self.now_ms - asked_ms).div_ceil(1000) as i64;
                 let then = left.map(|(low, high)| low - passed..=high);
+                // A renewal that is not answered yet may have been made just now.
+                if self.calls.values().any(|call| matches!(call, Call::KeepAlive { id: renewed, .. } if renewed == id))
+                {
+                    self.clocks.asked(*id, self.now_ms);
+                }
                 let now = self.clocks.left(*id, self.now_ms).map(|(low, high)| low..=high);
                 let bounds: Vec<_> = then.into_iter().chain(now).collect();
                 let fits = known && (seen.0.is_none() || bounds.iter().any(|bounds| bounds.contains(&r.ttl)));
