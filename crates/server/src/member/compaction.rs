@@ -1,8 +1,9 @@
 //! The pace of a compaction, and who waits for its end.
 //!
-//! Its index is gone through here, a step a turn, and beside writes a step a millisecond. Its records are swept by checkpoints, each of which takes the batches that
-//! `--compaction-batch-limit` and `--compaction-sleep-interval` have allowed since the one before began. A commit for each batch would
-//! be 200 syncs a second beside the log's: so the pauses double, up to a third of a second; a compaction ends that much later at most.
+//! Its index is gone through here, a step a turn, and beside writes a step a millisecond. Its records are swept by checkpoints, each
+//! of which takes the batches that `--compaction-batch-limit` and `--compaction-sleep-interval` have allowed since the one before began.
+//! A commit for each batch would be 200 syncs a second beside the log's: so the pauses double, up to a third of a second, and a
+//! compaction ends up to that much later for it.
 
 use super::Member;
 use crate::Response;
