@@ -39,7 +39,7 @@ pub struct SweepLimit {
 }
 
 /// A compaction under way.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Compaction {
     revision: i64,
     phase: Phase,
@@ -54,10 +54,8 @@ pub(crate) struct Compaction {
 /// One checkpoint's part of a compaction.
 #[derive(Debug)]
 pub(crate) struct Sweep {
-    revision: i64,
-    from: Bytes,
-    hasher: Option<KvHasher>,
-    kept: Arc<Kept>,
+    /// As it was when the checkpoint began.
+    of: Compaction,
     limit: SweepLimit,
 }
 
@@ -136,9 +134,7 @@ impl Store {
 impl Compaction {
     /// Its next part, if it has come to the records.
     pub fn sweep(&self, limit: SweepLimit) -> Option<Sweep> {
-        let Compaction { revision, phase, from, hasher, kept } = self;
-        let sweep = || Sweep { revision: *revision, from: from.clone(), hasher: *hasher, kept: kept.clone(), limit };
-        (*phase == Phase::Records).then(sweep)
+        (self.phase == Phase::Records).then(|| Sweep { of: self.clone(), limit })
     }
 }
 
@@ -147,9 +143,9 @@ impl Sweep {
     pub fn run(&self, tx: &mut WriteTx, pace: Pace<'_>) -> Result<Swept, Error> {
         failpoint::point!("compactAfterAcquiredBatchTxLock");
         let mut swept =
-            Swept { revision: self.revision, next: None, hasher: self.hasher, records: 0, bytes: 0, deleted: 0 };
+            Swept { revision: self.of.revision, next: None, hasher: self.of.hasher, records: 0, bytes: 0, deleted: 0 };
         let mut sound = Ok(());
-        tx.sweep(schema::KEY.as_bytes(), &self.from, &mut |key, value| {
+        tx.sweep(schema::KEY.as_bytes(), &self.of.from, &mut |key, value| {
             pace(value.len());
             self.judge(key, value, &mut swept).unwrap_or_else(|e| {
                 sound = Err(e);
@@ -168,7 +164,7 @@ impl Sweep {
 
     fn judge(&self, key: &[u8], value: &[u8], swept: &mut Swept) -> Result<Verdict, Error> {
         let (rev, tombstone) = revision_of(key)?;
-        if rev.main > self.revision {
+        if rev.main > self.of.revision {
             return Ok(Verdict::Stop);
         }
         if swept.records > 0 && (swept.records >= self.limit.records || swept.bytes >= self.limit.bytes) {
@@ -177,9 +173,9 @@ impl Sweep {
         }
         swept.records += 1;
         swept.bytes += value.len();
-        let keep = self.kept.holds(rev);
+        let keep = self.of.kept.holds(rev);
         if let Some(hasher) = &mut swept.hasher {
-            hasher.add(rev, tombstone, value, !self.kept.is_empty(), || Ok(keep))?;
+            hasher.add(rev, tombstone, value, !self.of.kept.is_empty(), || Ok(keep))?;
         }
         swept.deleted += u64::from(!keep);
         Ok(if keep { Verdict::Keep } else { Verdict::Delete })
