@@ -161,6 +161,7 @@ fn json(parsed: &Given) -> Result<Option<File>, Problem> {
 
 fn floors_of(rows: &[Row], place: &Place, parsed: &Given, json: &mut Option<File>) -> Result<Floors, Problem> {
     let mut clients: Vec<usize> = rows.iter().map(|row| row.clients).collect();
+    clients.extend(rows.iter().any(Row::is_paced).then_some(1));
     clients.sort_unstable();
     clients.dedup();
     let events = rows.iter().any(|row| matches!(row.kind, Kind::Watch { .. }));

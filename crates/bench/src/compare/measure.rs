@@ -87,7 +87,7 @@ impl Figures {
     fn rate_and_times(&mut self, samples: &Samples, elapsed: Duration) {
         let distribution = samples.distribution();
         self.push(RATE, distribution.len() as f64 / elapsed.as_secs_f64().max(f64::MIN_POSITIVE));
-        for (name, percentile) in [("p50 ms", 50.0), ("p90 ms", 90.0), (P99, 99.0), ("p99.9 ms", 99.9)] {
+        for (name, percentile) in [(P50, 50.0), ("p90 ms", 90.0), (P99, 99.0), ("p99.9 ms", 99.9)] {
             self.push(name, distribution.percentile(percentile) * 1e3);
         }
         self.note_errors(samples);
@@ -143,6 +143,7 @@ impl Figures {
 
 /// Names of metrics that are compared with the floors or with targets.
 pub const RATE: &str = "rate /s";
+pub const P50: &str = "p50 ms";
 pub const P99: &str = "p99 ms";
 /// … of a server with itself, in the same run: as many clients, undisturbed, without watchers.
 pub const RATE_TO_FEW: &str = "rate ÷ that of 1000 clients";

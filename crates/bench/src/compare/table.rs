@@ -1,6 +1,6 @@
 //! Medians, ratios and their spread, as a Markdown table.
 
-use super::measure::{Figures, RATE, SERVER_CPU};
+use super::measure::{Figures, P50, RATE, SERVER_CPU};
 use super::rows::{Kind, Row};
 use crate::floors::Floors;
 use std::fmt::Write;
@@ -46,7 +46,8 @@ fn cells(row: &Row, metric: &str, values: &[(f64, f64)], floors: &Floors) -> Str
     format!("{} | {} | {} | {floor}", spread(&a), spread(&b), spread(&ratios))
 }
 
-/// How near to the floor: the rate's share of the floor's, the floor's CPU time's share of this one.
+/// How near to the floor: the rate's share of the floor's, the floor's CPU time's share of this one. Where the rate is
+/// given, what tells is the time: the share of one bare put in it, which waits for no other.
 fn share(row: &Row, metric: &str, values: &[f64], floors: &Floors) -> Option<f64> {
     let floor = match row.kind {
         Kind::Watch { .. } => floors.events?,
@@ -55,6 +56,7 @@ fn share(row: &Row, metric: &str, values: &[f64], floors: &Floors) -> Option<f64
     let value = median(values)?;
     match metric {
         RATE if !row.is_paced() => Some(100.0 * value / floor.rate),
+        P50 if row.is_paced() && value > 0.0 => Some(100.0 * floors.of(1, 1.0)?.p50 / value),
         SERVER_CPU if value > 0.0 => Some(100.0 * floor.cpu / value),
         _ => None,
     }
@@ -150,6 +152,18 @@ mod tests {
 |  | server CPU µs/op | 10.0 (5.00–20.0) | 40.0 (40.0–40.0) | 0.250 (0.125–0.500) | 50 % / 12 % |
 ";
         assert_eq!(lines(&row, &pairs, &floors), expected);
+    }
+
+    #[test]
+    fn a_row_with_a_given_rate_has_the_time_of_one_bare_put_for_its_floor() {
+        let row = Row { name: "open-put".to_owned(), kind: Kind::Open { disturbance: None }, clients: 1 };
+        let figures = |p50| Figures { metrics: vec![(RATE, 5.0), (P50, p50)], ..Figures::default() };
+        let mut floors = Floors::default();
+        floors.grpc.insert(1, Floor { rate: 10.0, p50: 0.25, ..Floor::default() });
+        floors.commit.insert(1, Floor { rate: 10.0, p50: 0.75, ..Floor::default() });
+        let text = lines(&row, &vec![(figures(2.0), figures(10.0))], &floors);
+        let shares: Vec<_> = text.lines().filter_map(|line| line.rsplit('|').nth(1)).map(str::trim).collect();
+        assert_eq!(shares, ["", "50 % / 10 %"], "{text}");
     }
 
     #[test]

@@ -2,8 +2,8 @@
 //! run.
 
 use super::measure::{
-    P99, P99_TO_CALM, P99_TO_CALM_AFTER, PUT_P99_TO_CALM, RATE, RATE_TO_FEW, RESTART, RSS_ANON, RSS_ANON_RESTARTED,
-    SERVER_CPU,
+    P50, P99, P99_TO_CALM, P99_TO_CALM_AFTER, PUT_P99_TO_CALM, RATE, RATE_TO_FEW, RESTART, RSS_ANON,
+    RSS_ANON_RESTARTED, SERVER_CPU,
 };
 use super::table::{Results, median, ratios, rounded};
 use Bound::{AtLeast, AtMost};
@@ -43,7 +43,7 @@ const AGAINST_SECOND: &[Target] = &[
     (&["put-1000", "put-one-1000"], RATE, AtLeast(3.0)),
     (&["put-64", "put-one-64"], RATE, AtLeast(2.0)),
     (&["put-*"], SERVER_CPU, AtMost(THIRD)),
-    (&["put-1", "put-one-1"], "p50 ms", AtMost(0.8)),
+    (&["put-1", "put-one-1"], P50, AtMost(0.8)),
     (&["put-64", "put-one-64", "put-1000", "put-one-1000"], P99, AtMost(HALF)),
     (&["range-*"], RATE, AtLeast(1.5)),
     (&["range-*"], SERVER_CPU, AtMost(0.6)),

@@ -67,13 +67,14 @@ pub struct Floors {
 
 impl Floors {
     /// The floor of requests of which the share `writes` waits for the disk: bare gRPC, and no more writes than bare group
-    /// commit has, for the CPU time of both. A single client waits for one after the other.
+    /// commit has, for the CPU time and the median time of both. A single client waits for one after the other.
     pub fn of(&self, clients: usize, writes: f64) -> Option<Floor> {
         let grpc = self.grpc.get(&clients).copied()?;
         let Some(commit) = self.commit.get(&clients).filter(|_| writes > 0.0) else { return Some(grpc) };
         let (call, sync) = (1.0 / grpc.rate, writes / commit.rate);
         let seconds = if clients == 1 { call + sync } else { call.max(sync) };
-        Some(Floor { rate: 1.0 / seconds, cpu: grpc.cpu + writes * commit.cpu, ..grpc })
+        let (cpu, p50) = (grpc.cpu + writes * commit.cpu, grpc.p50 + writes * commit.p50);
+        Some(Floor { rate: 1.0 / seconds, cpu, p50, ..grpc })
     }
 
     /// All floors with their names and numbers of clients.
