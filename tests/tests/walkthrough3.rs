@@ -1,5 +1,5 @@
-//! Walkthrough W3, to the letter, without the container and with our binaries alone: a member, data, a watch, a
-//! snapshot, the loss of everything, the restore in its old spelling, the member again.
+//! Walkthrough W3, to the letter, without the container and with our binaries alone: a member, data, a watch, a lease,
+//! revisions, a snapshot, the loss of everything, the restore in its old spelling, the member again, compaction.
 
 mod tools;
 
@@ -9,9 +9,13 @@ use oxetcd_tests::temp::TempDir;
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
 use tools::our_etcdctl;
 
+/// For a compaction that is due after a second.
+const PATIENCE: Duration = Duration::from_secs(60);
 const KUBERNETES: &str = "/registry/services/specs/default/kubernetes";
+const FIRST_VALUE: &str = "etcdctl --endpoints=http://IP:2379 get foo1 --rev=2 --print-value-only";
 const DOCUMENT: &str = "{\n  \"kind\": \"Service\",\n  \"apiVersion\": \"v1\",\n  \"metadata\": {\n    \"name\": \
                         \"kubernetes\"\n  }\n}";
 
@@ -88,6 +92,9 @@ fn w3_a_member_its_snapshot_and_its_return() {
     let get = format!("etcdctl --endpoints=http://IP:2379 get '{KUBERNETES}'");
     assert_eq!(shell.says(&get), format!("{KUBERNETES}\n{DOCUMENT}\n"));
     watch_a_sibling(&shell);
+    lease_a_key(&shell);
+    assert_eq!(shell.says("etcdctl --endpoints=http://IP:2379 put foo1 newer"), "OK\n");
+    assert_eq!(shell.says(FIRST_VALUE), "bar1\n");
 
     let saved = shell.says("etcdctl --endpoints=http://IP:2379 snapshot save /backup-data/snapshot.db");
     assert!(saved.starts_with("Snapshot saved at ") && saved.ends_with("Server version 3.7.0\n"), "{saved}");
@@ -104,6 +111,7 @@ fn w3_a_member_its_snapshot_and_its_return() {
     assert!(told.contains("restored snapshot") && text(&restored.stdout).is_empty(), "{told}");
 
     let server = start(&launch);
+    assert_eq!(shell.says(FIRST_VALUE), "bar1\n");
     assert_eq!(shell.says(&get), format!("{KUBERNETES}\n{DOCUMENT}\n"));
     assert_eq!(shell.says("etcdctl --endpoints=http://IP:2379 get foo3 --print-value-only"), "bar3\n");
     assert_eq!(shell.says("etcdctl --endpoints=http://IP:2379 put foo4 bar4"), "OK\n");
@@ -112,6 +120,37 @@ fn w3_a_member_its_snapshot_and_its_return() {
     assert!(status.status.success() && text(&status.stderr).contains("etcdutl snapshot status"), "{status:?}");
     assert!(text(&status.stdout).contains("│ TOTAL KEYS │ TOTAL SIZE │ VERSION │"), "{}", text(&status.stdout));
     server.stop();
+
+    let server = start(&launch.with_flags(&["--auto-compaction-retention=1s"]));
+    let told = until_it_fails(&shell, FIRST_VALUE);
+    assert!(told.contains("required revision has been compacted"), "{told}");
+    assert_eq!(shell.says("etcdctl --endpoints=http://IP:2379 get foo1 --print-value-only"), "newer\n");
+    server.stop();
+}
+
+/// A key goes with its lease.
+fn lease_a_key(shell: &Shell) {
+    let granted = shell.says("etcdctl --endpoints=http://IP:2379 lease grant 600");
+    let id = granted.strip_prefix("lease ").and_then(|rest| rest.strip_suffix(" granted with TTL(600s)\n"));
+    let id = id.unwrap_or_else(|| panic!("{granted}"));
+    assert_eq!(shell.says(&format!("etcdctl --endpoints=http://IP:2379 put --lease={id} leased x")), "OK\n");
+    let get = "etcdctl --endpoints=http://IP:2379 get leased";
+    assert_eq!(shell.says(get), "leased\nx\n");
+    let revoked = shell.says(&format!("etcdctl --endpoints=http://IP:2379 lease revoke {id}"));
+    assert_eq!(revoked, format!("lease {id} revoked\n"));
+    assert_eq!(shell.says(get), "");
+}
+
+/// What the line says on stderr then.
+fn until_it_fails(shell: &Shell, line: &str) -> String {
+    let end = Instant::now() + PATIENCE;
+    loop {
+        let output = run(&mut shell.command(line));
+        if !output.status.success() {
+            return text(&output.stderr);
+        }
+        assert!(Instant::now() < end, "{line} still says {}", text(&output.stdout));
+    }
 }
 
 /// `watch --prefix …` in one shell shows what another one puts.
