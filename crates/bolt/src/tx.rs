@@ -37,6 +37,9 @@ pub(crate) struct Pages {
 /// Bytes of pages between two syncs of a large commit. They are not needed there, but somebody else's sync (the log's)
 /// waits for all that the device was given before it.
 const SYNC_EVERY: usize = 256 << 10;
+/// Bytes of pages from which on they are written: a commit can't give way within a write, and one of 256 KiB takes a millisecond
+/// where the kernel has to ask its host for the memory.
+const WRITE_MAX: usize = 32 << 10;
 
 impl Pages {
     pub fn page_size(&self) -> usize {
@@ -341,7 +344,7 @@ impl WriteTx {
             for inner in 1..bytes.len() as u64 / size {
                 self.db.forget(id + inner);
             }
-            if !run.is_empty() && (at + run.len() as u64 != id * size || run.len() >= SYNC_EVERY) {
+            if !run.is_empty() && (at + run.len() as u64 != id * size || run.len() >= WRITE_MAX) {
                 self.write_run(&run, at)?;
                 unsynced += run.len();
                 run.clear();

@@ -13,9 +13,10 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-/// Freed in one go: the file system takes some 4 ms for it. Bytes.
-const STEP: u64 = 4 << 20;
-const PAUSE: Duration = Duration::from_millis(10);
+/// Freed in one go, while the log's sync waits: 4 MiB took 1 to 4 ms, which showed in the p99 of puts. Bytes.
+const STEP: u64 = 1 << 20;
+/// After a step at least; twice as long as it took, where that is longer.
+const PAUSE: Duration = Duration::from_millis(5);
 /// Where less is free, somebody may wait for the room: it comes back at once. Bytes.
 const SHORT: u64 = 1 << 30;
 /// How often is looked whether others still read a file, and for how long: then it is theirs to free.
@@ -105,11 +106,12 @@ fn shorten(file: &File) {
     let mut left = size(file);
     while left > 0 && !is_short(file) {
         left = left.saturating_sub(STEP);
+        let begun = Instant::now();
         // It goes when it is closed.
         if file.set_len(left).is_err() {
             return;
         }
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(PAUSE.max(2 * begun.elapsed()));
     }
 }
 
