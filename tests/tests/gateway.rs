@@ -206,4 +206,9 @@ fn a_request_without_end_is_refused() {
     let body = format!(r#"{{"key":"{}"}}"#, "A".repeat(2 << 20));
     let reply = web::post(&server.client_address(), "/v3/kv/put", &body);
     assert_eq!((reply.status, &reply.json()["code"]), (429, &8.into()), "{}", reply.body);
+    // A stream is told so, too, and does not go on as if nothing had been asked.
+    for path in ["/v3/watch", "/v3/lease/keepalive"] {
+        let reply = web::post(&server.client_address(), path, &body);
+        assert!(reply.body.contains("oxetcd: the JSON of a request may have"), "{path}: {}", reply.body);
+    }
 }

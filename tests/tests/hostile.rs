@@ -11,6 +11,7 @@ use oxetcd_tests::{ask, pace};
 use std::io::Read as _;
 use std::path::PathBuf;
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tonic::Status;
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
@@ -172,4 +173,78 @@ async fn clients_that_do_not_end_their_heads_keep_nobody_waiting() {
     let mut said = String::new();
     last.read_to_string(&mut said).expect("an answer");
     assert!(said.starts_with("HTTP/1.1 200 OK\r\n"), "{said}");
+}
+
+/// MiB that large requests may hold together, and that those who finish none try to make a member hold.
+const BUDGET_MIB: usize = 1024;
+const HOARD_MIB: usize = 2048;
+
+/// Lets `hoarders` begin requests of `each_mib` that they never finish. Each ends when it was sent away.
+async fn assert_hoarders_are_sent_away(server: &Server, each_mib: usize, mut hoarders: JoinSet<()>) {
+    // Who has no more than half of the budget together may stay.
+    while hoarders.len() * each_mib > BUDGET_MIB / 2 {
+        let gone = tokio::time::timeout(PATIENCE, hoarders.join_next()).await;
+        gone.unwrap_or_else(|_| panic!("{} hoarders stay", hoarders.len())).expect("there are some").expect("its end");
+        if hoarders.len().is_multiple_of(100) {
+            assert_serves(server, "a hoarder").await;
+        }
+    }
+    assert_serves(server, &"a large value ".repeat(100_000)).await;
+    let peak_mib = server.memory_peak_kib() >> 10;
+    assert!(peak_mib < BUDGET_MIB as u64 * 3 / 2, "the member grew to {peak_mib} MiB");
+}
+
+#[tokio::test]
+async fn messages_that_never_end_hold_bounded_memory_and_not_for_ever() {
+    let folder = TempDir::new("hoard");
+    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let part = Bytes::from(message(0, 1_500_000, &vec![7; 1 << 20]));
+    let mut hoarders = JoinSet::new();
+    // Few streams a connection: h2 ends one that has had a thousand reset.
+    for path in [ask::PUT, ask::RANGE_STREAM].into_iter().cycle().take(HOARD_MIB / 8) {
+        let tcp = tokio::net::TcpStream::connect(server.client_address()).await.expect("it listens");
+        let (mut client, connection) = h2::client::handshake(tcp).await.expect("HTTP/2");
+        tokio::spawn(connection);
+        for _ in 0..8 {
+            let request = http::Request::post(format!("http://etcd{path}")).header("content-type", "application/grpc");
+            client = client.ready().await.expect("it is open");
+            let (response, mut body) =
+                client.send_request(request.body(()).expect("it is valid"), false).expect("sent");
+            body.send_data(part.clone(), false).expect("sent");
+            hoarders.spawn(async move {
+                let response = response.await.expect("a refusal");
+                let why = Status::from_header_map(response.headers()).expect("a status");
+                assert!(is_about_the_budget(why.message()), "{why}");
+                drop(body);
+            });
+        }
+    }
+    assert_hoarders_are_sent_away(&server, 1, hoarders).await;
+}
+
+#[tokio::test]
+async fn json_that_never_ends_holds_bounded_memory_and_not_for_ever() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    const EACH_MIB: usize = 3;
+    let folder = TempDir::new("json-hoard");
+    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let head = b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nContent-Length: 4000000\r\n\r\n{\"key\":\"";
+    let part = Bytes::from([&head[..], &vec![b'A'; EACH_MIB << 20]].concat());
+    let mut hoarders = JoinSet::new();
+    for _ in 0..HOARD_MIB / EACH_MIB {
+        let mut tcp = tokio::net::TcpStream::connect(server.client_address()).await.expect("it listens");
+        let part = part.clone();
+        hoarders.spawn(async move {
+            let mut said = String::new();
+            // A connection that is closed over unread bytes is reset, and its answer may be lost.
+            if tcp.write_all(&part).await.is_ok() && tcp.read_to_string(&mut said).await.is_ok() {
+                assert!(is_about_the_budget(&said), "{said}");
+            }
+        });
+    }
+    assert_hoarders_are_sent_away(&server, EACH_MIB, hoarders).await;
+}
+
+fn is_about_the_budget(text: &str) -> bool {
+    text.contains("etcdserver: too many requests") || text.contains("oxetcd: the request took too long to arrive")
 }

@@ -316,7 +316,8 @@ fn kind_of(request: &server::Request) -> Option<Kinds> {
 /// The one request of a call that has a stream for an answer, once the client said that there is no other.
 fn only(messages: &mut Messages, first: &mut Option<Bytes>, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
     loop {
-        let message = ready!(messages.poll_message(cx)).map_err(crate::streams::unreadable)?;
+        let kept = first.as_ref().map_or(0, Bytes::len);
+        let message = ready!(messages.poll_another(kept, cx)).map_err(crate::streams::unreadable)?;
         match (message, first.take()) {
             (Some(message), None) => *first = Some(message),
             (None, Some(message)) => return Poll::Ready(Ok(message)),

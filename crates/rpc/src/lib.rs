@@ -13,6 +13,7 @@
 
 mod answers;
 mod backend;
+mod budget;
 mod call;
 mod concurrency;
 mod courtesy;

@@ -5,15 +5,17 @@
 //! ```
 //!
 //! A message that lies in one frame is a slice of it; else the frames are gathered into one buffer, of no more than
-//! the largest message and a frame.
+//! the largest message and a frame. A message counts against the [budget](crate::budget) until the next is asked for, or
+//! its call ends.
 
+use crate::budget::{Claim, SMALL};
 use crate::gateway::Requests;
 use crate::metrics::calls::Meter;
 use bytes::Bytes;
 use http_body::Body;
 use std::error::Error;
 use std::pin::Pin;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use tonic::Status;
 
 /// Flag and length before each message.
@@ -31,6 +33,7 @@ pub(crate) enum Unread {
 pub(crate) struct Messages<B = Requests> {
     body: B,
     held: Held,
+    claim: Claim,
     /// Bytes that a message may have, plain.
     limit: usize,
     /// The request's `grpc-encoding` is gzip.
@@ -48,7 +51,7 @@ enum Held {
 
 impl<B> Messages<B> {
     pub fn new(body: B, limit: usize, gzip: bool) -> Messages<B> {
-        Messages { body, held: Held::Frame(Bytes::new()), limit, gzip, meter: None }
+        Messages { body, held: Held::Frame(Bytes::new()), claim: Claim::default(), limit, gzip, meter: None }
     }
 
     /// The same, counted.
@@ -63,14 +66,26 @@ where
 {
     /// The next message, plain; `None` at the end. After an error there is none.
     pub fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Unread>> {
+        self.poll_another(0, cx)
+    }
+
+    /// The same for a call that still has `kept` bytes of earlier messages.
+    pub fn poll_another(&mut self, kept: usize, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Unread>> {
         loop {
-            if let Some(message) = self.split().map_err(Unread::Refused)? {
+            let message = self.split().map_err(Unread::Refused)?;
+            let bytes = kept + message.as_ref().map_or(0, Bytes::len) + self.held.bytes().len();
+            self.claim.hold(bytes).map_err(Unread::Refused)?;
+            if let Some(message) = message {
+                self.claim.renew();
                 if let Some(meter) = self.meter {
                     meter.received(message.len());
                 }
                 return Poll::Ready(Ok(Some(message)));
             }
-            let data = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
+            let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(cx) else {
+                return self.claim.poll_overdue(cx).map(|why| Err(Unread::Refused(why)));
+            };
+            let data = match frame {
                 Some(Ok(frame)) => frame.into_data().ok(),
                 Some(Err(e)) => return Poll::Ready(Err(Unread::Refused(Status::from_error(e.into())))),
                 None => None,
@@ -84,11 +99,13 @@ where
         }
     }
 
-    /// Ready when the client has ended its side; what it still sends is nobody's.
+    /// Ready when the client has ended its side, or can't be waited for; what it still sends is nobody's.
     pub fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while !self.body.is_end_stream() {
-            if !matches!(ready!(Pin::new(&mut self.body).poll_frame(cx)), Some(Ok(_))) {
-                break;
+            match Pin::new(&mut self.body).poll_frame(cx) {
+                Poll::Ready(Some(Ok(_))) => {}
+                Poll::Ready(_) => break,
+                Poll::Pending => return self.claim.poll_overdue(cx).map(drop),
             }
         }
         Poll::Ready(())
@@ -144,7 +161,10 @@ impl Held {
             Held::Frame(bytes) => std::mem::take(bytes),
             Held::Gathered(bytes) => Bytes::from(std::mem::take(bytes)),
         };
-        *self = Held::Frame(first.split_off(n));
+        let rest = first.split_off(n);
+        // A little rest would keep the whole of a large buffer, which nobody counts any more.
+        let is_little = n > SMALL && rest.len() < n;
+        *self = Held::Frame(if is_little { Bytes::copy_from_slice(&rest) } else { rest });
         first
     }
 }

@@ -33,7 +33,7 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
 pub(crate) use values::Scanner;
-use values::{Unread, Values};
+use values::Values;
 
 /// A request's JSON may have so many times the bytes that its message may: base64 takes a third more, names and spaces
 /// the rest. What is read of it takes several times that in memory, for as long as it takes to read.
@@ -115,14 +115,11 @@ fn overridden(asked: &Asked) -> Option<Method> {
 
 /// The request of a call that has one; an empty body is an empty message.
 async fn first(values: &mut Values, kind: MessageDescriptor) -> Result<Bytes, Status> {
-    let value = match values.next().await {
-        Ok(value) => value.unwrap_or_else(|| Bytes::from_static(b"{}")),
-        Err(Unread::TooLarge(limit)) => {
-            let text = format!("oxetcd: the JSON of a request may have {limit} bytes: see --max-request-bytes");
-            return Err(Status::resource_exhausted(text));
-        }
-    };
-    decoded(kind, value).await.map_err(Status::invalid_argument)
+    let value = values.next().await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
+    let message = decoded(kind, value).await;
+    // From here on the call counts it.
+    values.release();
+    message.map_err(Status::invalid_argument)
 }
 
 async fn decoded(kind: MessageDescriptor, value: Bytes) -> Result<Bytes, String> {
@@ -133,16 +130,20 @@ async fn decoded(kind: MessageDescriptor, value: Bytes) -> Result<Bytes, String>
 }
 
 /// Hands a stream's requests on until they end, or the call does. As grpc-gateway: what can't be read ends them without a
-/// word, and the stream goes on.
-async fn pass_on(mut values: Values, kind: MessageDescriptor, out: mpsc::Sender<Bytes>) {
+/// word, and the stream goes on. What limits of our own refuse ends the call, since nothing is wrong with the JSON.
+async fn pass_on(mut values: Values, kind: MessageDescriptor, out: mpsc::Sender<Result<Bytes, Status>>) {
     loop {
         let value = tokio::select! {
             value = values.next() => value,
             () = out.closed() => return,
         };
-        let Ok(Some(value)) = value else { return };
+        let value = match value {
+            Ok(Some(value)) => value,
+            Ok(None) => return,
+            Err(why) => return drop(out.send(Err(why)).await),
+        };
         let Ok(message) = decoded(kind.clone(), value).await else { return };
-        if out.send(message).await.is_err() {
+        if out.send(Ok(message)).await.is_err() {
             return;
         }
     }

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::sync::mpsc;
+use tonic::Status;
 
 /// Bytes of a refused request that are read for nothing; as many as Go's server reads.
 const SPENT_MAX: u64 = 256 << 10;
@@ -56,19 +57,19 @@ pub(crate) enum Requests {
     Network(Incoming),
     /// One message with its prefix.
     One(Option<Bytes>),
-    /// Messages with their prefixes.
-    Many(mpsc::Receiver<Bytes>),
+    /// Messages with their prefixes, and why there are no more.
+    Many(mpsc::Receiver<Result<Bytes, Status>>),
 }
 
 impl Body for Requests {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = Box<dyn std::error::Error + Send + Sync>;
 
-    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         match self.get_mut() {
-            Requests::Network(body) => Pin::new(body).poll_frame(cx),
+            Requests::Network(body) => Pin::new(body).poll_frame(cx).map_err(Into::into),
             Requests::One(message) => Poll::Ready(message.take().map(|message| Ok(Frame::data(message)))),
-            Requests::Many(messages) => messages.poll_recv(cx).map(|message| message.map(|m| Ok(Frame::data(m)))),
+            Requests::Many(messages) => messages.poll_recv(cx).map_ok(Frame::data).map_err(Into::into),
         }
     }
 

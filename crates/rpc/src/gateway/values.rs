@@ -4,19 +4,15 @@
 //! Only where a value ends is found out here; whether it is one is for its parser to say.
 
 use super::source::Source;
+use crate::budget::Claim;
 use bytes::{Bytes, BytesMut};
-
-/// Why there is no next value.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Unread {
-    /// A value has more bytes than this many.
-    TooLarge(usize),
-}
+use tonic::Status;
 
 /// The values of a body.
 pub(crate) struct Values {
     source: Source,
     held: BytesMut,
+    claim: Claim,
     scanner: Scanner,
     /// Bytes that a value may have.
     limit: usize,
@@ -25,29 +21,62 @@ pub(crate) struct Values {
 
 impl Values {
     pub fn new(source: Source, limit: usize) -> Values {
-        Values { source, held: BytesMut::new(), scanner: Scanner::default(), limit, ended: false }
+        Values {
+            source,
+            held: BytesMut::new(),
+            claim: Claim::default(),
+            scanner: Scanner::default(),
+            limit,
+            ended: false,
+        }
     }
 
     /// The next value, perhaps cut short by the end of the body; `None` at the end.
-    pub async fn next(&mut self) -> Result<Option<Bytes>, Unread> {
+    ///
+    /// # Errors
+    /// The value is too large, or the [budget](crate::budget) has no room for it.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        self.claim.renew();
         loop {
+            self.claim.hold(self.held.len())?;
             if let Some(end) = self.scanner.scan(&self.held) {
                 self.scanner = Scanner::default();
-                return Ok(Some(self.held.split_to(end).freeze()));
+                return Ok(Some(self.take(end)));
             }
             if self.held.len() > self.limit {
-                return Err(Unread::TooLarge(self.limit));
+                let limit = self.limit;
+                let text = format!("oxetcd: the JSON of a request may have {limit} bytes: see --max-request-bytes");
+                return Err(Status::resource_exhausted(text));
             }
             if self.ended {
                 let rest = self.held.split().freeze();
                 self.scanner = Scanner::default();
                 return Ok(Some(rest).filter(|rest| !rest.iter().all(u8::is_ascii_whitespace)));
             }
-            match self.source.next().await {
+            let piece = tokio::select! {
+                biased;
+                piece = self.source.next() => piece,
+                why = std::future::poll_fn(|cx| self.claim.poll_overdue(cx)) => return Err(why),
+            };
+            match piece {
                 Some(piece) => self.held.extend_from_slice(&piece),
                 None => self.ended = true,
             }
         }
+    }
+
+    /// No more values are wanted: gives back the memory, and leaves the body as it is.
+    pub fn release(&mut self) {
+        (self.held, self.claim) = (BytesMut::new(), Claim::default());
+    }
+
+    /// The first `n` bytes. A little rest is copied: it would keep the whole buffer, which nobody counts any more.
+    fn take(&mut self, n: usize) -> Bytes {
+        let value = self.held.split_to(n).freeze();
+        if self.held.len() < n {
+            self.held = BytesMut::from(&self.held[..]);
+        }
+        value
     }
 }
 
@@ -128,7 +157,7 @@ fn is_of_a_word(byte: u8) -> bool {
 mod tests {
     use super::*;
 
-    async fn all(body: &[u8], piece: usize, limit: usize) -> Result<Vec<String>, Unread> {
+    async fn all(body: &[u8], piece: usize, limit: usize) -> Result<Vec<String>, Status> {
         let mut values = Values::new(Source::pieces(body.chunks(piece).map(Bytes::copy_from_slice)), limit);
         let mut all = Vec::new();
         while let Some(value) = values.next().await? {
@@ -151,7 +180,9 @@ mod tests {
 
     #[tokio::test]
     async fn a_value_is_not_gathered_without_end() {
-        assert_eq!(all(&[b'['; 5000], 100, 1000).await, Err(Unread::TooLarge(1000)));
-        assert_eq!(all(&[b' '; 5000], 100, 1000).await, Err(Unread::TooLarge(1000)));
+        for byte in [b'[', b' '] {
+            let why = all(&[byte; 5000], 100, 1000).await.unwrap_err();
+            assert!(why.message().starts_with("oxetcd: the JSON of a request may have 1000 bytes"), "{why}");
+        }
     }
 }
