@@ -186,6 +186,22 @@ impl Applied {
         Ok(Ranged::Large(encoder.finish()))
     }
 
+    /// Drops it at a `pace`. Who has looked at a state for long is the last to hold all that was changed meanwhile: after a list of
+    /// 100,000 keys beside 8,000 puts a second that takes 4 ms to free.
+    pub fn let_go(self: Arc<Self>, pace: Pace<'_>) {
+        /// What freeing a leaf counts as: some µs.
+        const LEAF_BYTES: usize = 4 << 10;
+        let Some(Applied { keys, backend: Backend { active, frozen, view }, .. }) = Arc::into_inner(self) else {
+            return;
+        };
+        // First: the page store's free pages wait for it.
+        drop(view);
+        let step = || pace(LEAF_BYTES);
+        keys.dismantle(&step);
+        active.revs.dismantle(&step);
+        frozen.revs.dismantle(&step);
+    }
+
     fn unhurried<'a>(&'a self, patience: Patience<'a>) -> Unhurried<'a> {
         Unhurried { backend: &self.backend, patience }
     }
@@ -547,7 +563,13 @@ fn find<'a, R: Records>(keys: &'a KeyIndex, records: &R, r: &'a pb::RangeRequest
             && inside(item.created, r.min_create_revision, r.max_create_revision)
     };
     let mut step = steps(records);
-    let mut found: Found<'_> = keys.live(span, at).take(fetch).inspect(|_| step()).collect();
+    let mut live = keys.live(span, at).take(fetch).inspect(|_| step());
+    let mut found: Found<'_> = live.by_ref().take(LIST_KEYS).collect();
+    if found.len() == LIST_KEYS {
+        // Doubling would move megabytes in one go, which gives way to nobody.
+        found.reserve_exact(keys.count(span).min(fetch).saturating_sub(LIST_KEYS));
+        found.extend(live);
+    }
     let counted = found.len() < fetch;
     response.count = found.len() as i64;
     found.retain(|(_, item)| passes(item));

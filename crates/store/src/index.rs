@@ -124,6 +124,11 @@ impl KeyIndex {
         self.all(span).filter_map(move |(key, h)| Some((key, h.at(main)?))).filter(|(_, item)| item.version > 0)
     }
 
+    /// As [`Tree::dismantle`].
+    pub fn dismantle(self, step: &dyn Fn()) {
+        self.0.dismantle(step);
+    }
+
     /// Keys of the span, ascending, dead ones too.
     pub fn all<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a History)> + 'a {
         // A single key takes no iterator with a stack.

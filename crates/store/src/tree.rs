@@ -93,6 +93,26 @@ impl<K: Keys, V> Default for Tree<K, V> {
     }
 }
 
+impl<K, V> Tree<K, V> {
+    /// Drops it a leaf at a time, with a `step` after each that no clone shares.
+    pub fn dismantle(self, step: &dyn Fn()) {
+        Node::dismantle(self.root, step);
+    }
+}
+
+impl<K, V> Node<K, V> {
+    fn dismantle(node: Arc<Self>, step: &dyn Fn()) {
+        match Arc::into_inner(node) {
+            Some(Node::Inner(inner)) => inner.children.into_own().for_each(|child| Node::dismantle(child, step)),
+            Some(Node::Leaf(leaf)) => {
+                drop(leaf);
+                step();
+            }
+            None => {}
+        }
+    }
+}
+
 impl<K: Keys, V> Default for Node<K, V> {
     fn default() -> Self {
         Node::Leaf(Leaf { keys: Arc::default(), values: Column::default() })
@@ -502,6 +522,26 @@ mod tests {
         fn weight(&self) -> usize {
             (*self % 2) as usize
         }
+    }
+
+    impl Weigh for Arc<u64> {}
+
+    #[test]
+    fn an_old_clone_is_freed_in_steps_and_only_what_is_its_own() {
+        let (old, new) = (Arc::new(1), Arc::new(2));
+        let mut tree = Tree::<Vec<i64>, Arc<u64>>::default();
+        (0..10_000).for_each(|key| drop(tree.insert(&key, old.clone())));
+        tree.clone().dismantle(&|| panic!("all is shared"));
+        let before = tree.clone();
+        (0..5000).for_each(|key| drop(tree.insert(&key, new.clone())));
+        let left = std::cell::Cell::new(Arc::strong_count(&old));
+        before.dismantle(&|| {
+            let now = Arc::strong_count(&old);
+            assert!(left.replace(now) - now <= MAX, "more than a leaf in one step");
+        });
+        assert_eq!(Arc::strong_count(&old), left.get(), "nothing behind the last step");
+        assert!(left.get() < 6000, "{} are left", left.get());
+        assert!(tree.iter().map(|(_, value)| **value).eq((0..10_000).map(|key| if key < 5000 { 2 } else { 1 })));
     }
 
     #[test]

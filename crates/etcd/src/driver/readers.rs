@@ -194,7 +194,7 @@ fn look(shared: &Shared, job: Job, courtesy: &Courtesy) {
         Job::Snapshot { ticket: Ticket::Image(out) } => {
             let begun = Instant::now();
             snapshot(shared, applied, &out, pace);
-            metrics::BACKEND_SNAPSHOT.observe_seconds(begun.elapsed());
+            return metrics::BACKEND_SNAPSHOT.observe_seconds(begun.elapsed());
         }
         Job::Read { ticket: Ticket::Chunks(out), who, request: Request::Range(request) } => {
             range_stream(shared, &applied, &who, request, &out, pace);
@@ -223,6 +223,7 @@ fn look(shared: &Shared, job: Job, courtesy: &Courtesy) {
             reply.history(result);
         }
     }
+    applied.let_go(pace);
 }
 
 fn checked(

@@ -34,6 +34,13 @@ impl<T> From<Vec<T>> for Column<T> {
     }
 }
 
+impl<T> Column<T> {
+    /// The elements that would be dropped with it, in no order; replaced ones too.
+    pub fn into_own(self) -> impl Iterator<Item = T> {
+        Arc::into_inner(self.base).into_iter().flatten().chain(self.changed.into_iter().map(|(_, element)| element))
+    }
+}
+
 impl<T: Clone> Column<T> {
     pub fn len(&self) -> usize {
         self.base.len()
