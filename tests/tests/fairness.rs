@@ -63,6 +63,35 @@ async fn stalled_streams_leave_reads_and_writes_alone() {
     drop(bodies);
 }
 
+/// There are more clients than readers, so lists wait and are shared. One that was begun before its client had asked would lack his write.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_of_many_clients_that_list_the_same_sees_its_own_write() {
+    const CLIENTS: usize = 32;
+    const KEYS: usize = 5000;
+    const ROUNDS: usize = 10;
+    let folder = TempDir::new("herd");
+    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let url = server.client_url();
+    let client = |client: usize, url: String| async move {
+        let (wire, key) = (Wire::connect(&url).await, |n: usize| format!("{n:05}"));
+        for n in (client..KEYS).step_by(CLIENTS) {
+            let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put(&key(n), "filler")).await.expect("a put");
+        }
+        wire
+    };
+    let wires: tokio::task::JoinSet<_> = (0..CLIENTS).map(|n| client(n, url.clone())).collect();
+    let lister = |(client, wire): (usize, Wire)| async move {
+        for round in 0..ROUNDS {
+            let put = ask::put(&format!("{client:05}"), &round.to_string());
+            let _: pb::PutResponse = wire.unary(ask::PUT, &put).await.expect("a put");
+            let list: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("a list");
+            assert_eq!((list.kvs.len(), &list.kvs[client].value), (KEYS, &put.value), "client {client}");
+        }
+    };
+    let listers: tokio::task::JoinSet<_> = wires.join_all().await.into_iter().enumerate().map(lister).collect();
+    listers.join_all().await;
+}
+
 /// Reads and writes are answered while the page store is rewritten. Balancers are told to send others elsewhere if the gate
 /// says so, and only then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -84,10 +84,14 @@ impl Conn {
     }
 
     async fn attempt(&mut self, rpc: Rpc, framed: Bytes) -> Result<Bytes, Failure> {
-        let line = self.next_line().await?;
-        let (response, mut body) = line.start(rpc)?;
+        single(self.ask(rpc, framed).await?).await
+    }
+
+    /// Sends the one message of a call.
+    pub async fn ask(&mut self, rpc: Rpc, framed: Bytes) -> Result<h2::client::ResponseFuture, Failure> {
+        let (response, mut body) = self.next_line().await?.start(rpc)?;
         body.send_data(framed, true)?;
-        single(response).await
+        Ok(response)
     }
 
     /// [`Conn::unary`] with typed messages, for all that is not measured.

@@ -96,6 +96,15 @@ impl<'a> Iterator for Fields<'a> {
     }
 }
 
+/// Bytes of the fields that lie wholly in the `beginning` of a message.
+pub fn whole_fields(beginning: &[u8]) -> usize {
+    let (mut fields, mut whole) = (Fields::of(beginning), 0);
+    while let Some(Some(_)) = fields.next() {
+        whole = beginning.len() - fields.rest.len();
+    }
+    whole
+}
+
 /// The revision in the header of any etcd answer (field 1). `None`: malformed, or no header.
 pub fn revision(answer: &[u8]) -> Option<i64> {
     let (tag, header) = Fields::of(answer).next()??;
@@ -298,6 +307,17 @@ mod tests {
         };
         assert_eq!(range(&answer.encode_to_vec()), Some(expected));
         assert_eq!(range(&[]), Some(Range::default()));
+    }
+
+    #[test]
+    fn a_range_that_is_cut_anywhere_is_skimmed_in_two_parts() {
+        let kvs = vec![kv(b"a", 4, &[7; 200]), kv(b"b", 7, b"yy")];
+        let answer = pb::RangeResponse { header: header(9), kvs, more: false, count: 70_000 }.encode_to_vec();
+        for cut in 0..=answer.len() {
+            let (first, second) = answer.split_at(whole_fields(&answer[..cut]));
+            assert_eq!(range(first).unwrap().kvs + range(second).unwrap().kvs, 2, "cut at {cut}");
+        }
+        assert_eq!(whole_fields(&answer), answer.len());
     }
 
     #[test]

@@ -401,6 +401,34 @@ pub async fn single(response: ResponseFuture) -> Result<Bytes, Failure> {
     }
 }
 
+/// The same of a long one, which is not kept: `each` gets its fields as they come, some whole ones at a time.
+pub async fn single_in_parts(
+    response: ResponseFuture,
+    mut each: impl FnMut(&[u8]) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut messages = Messages::of(open(response).await?);
+    let (mut promised, mut taken) = (None, 0);
+    while let Some(chunk) = messages.body.data().await.transpose()? {
+        messages.body.flow_control().release_capacity(chunk.len())?;
+        let partial = &mut messages.partial;
+        partial.extend_from_slice(&chunk);
+        if promised.is_none() {
+            let Some(len) = message_len(partial)? else { continue };
+            promised = Some(len);
+            partial.advance(PREFIX);
+        }
+        let whole = crate::skim::whole_fields(partial);
+        each(&partial[..whole])?;
+        partial.advance(whole);
+        taken += whole;
+    }
+    messages.end().await?;
+    match promised == Some(taken) {
+        true => Ok(()),
+        false => Err(Failure::Wrong("not one whole message".to_owned())),
+    }
+}
+
 async fn open(
     response: impl Future<Output = Result<http::Response<RecvStream>, h2::Error>>,
 ) -> Result<RecvStream, Failure> {

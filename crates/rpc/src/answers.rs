@@ -1,7 +1,7 @@
 //! Answers on the wire: messages with their prefix, one of them or a stream, then the trailers that tell how the call
 //! ended. Calls that are refused have only headers.
 
-use crate::courtesy::Courtesy;
+use crate::courtesy::{Courtesy, PIECE};
 use crate::ends::{End, Open};
 use crate::messages::PREFIX;
 use crate::metrics::calls::Counted;
@@ -20,8 +20,6 @@ use tonic::{Code, Status};
 /// Bytes of a stream's messages that are sent together when they are there together.
 pub(crate) const TOGETHER: usize = 32 << 10;
 
-/// Bytes that are handed to the connection at once: other calls of the thread get their turn in between.
-pub(crate) const PIECE: usize = 64 << 10;
 /// Bytes of a unary answer above which it gives way to calls: more than the largest value has, unless the operator allows larger ones.
 const LONG: usize = 2 << 20;
 /// Bytes of a message at most: grpc-go's clients and servers take no more.
@@ -160,7 +158,8 @@ pub(crate) enum Body {
 
 /// A long message on its way.
 pub(crate) struct Pieces {
-    pieces: Box<dyn Iterator<Item = Bytes> + Send>,
+    /// The next one, of at most so many bytes; empty at the end.
+    take: Box<dyn FnMut(usize) -> Bytes + Send>,
     /// Of all of them.
     bytes: usize,
     /// Its call.
@@ -170,10 +169,11 @@ pub(crate) struct Pieces {
 
 impl Pieces {
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
-        if let Some(courtesy) = &mut self.courtesy {
-            ready!(courtesy.poll_turn(cx));
-        }
-        Poll::Ready(self.pieces.next())
+        let bytes = match &mut self.courtesy {
+            Some(courtesy) => ready!(courtesy.poll_turn(cx)),
+            None => PIECE,
+        };
+        Poll::Ready(Some((self.take)(bytes)).filter(|piece| !piece.is_empty()))
     }
 }
 
@@ -200,9 +200,9 @@ impl Body {
         Body::Message(Some(framed))
     }
 
-    fn in_pieces(pieces: impl Iterator<Item = Bytes> + Send + 'static, bytes: usize) -> Body {
-        let courtesy = (bytes > LONG).then(Courtesy::default);
-        Body::Pieces(Box::new(Pieces { pieces: Box::new(pieces), bytes, open: None, courtesy }))
+    fn in_pieces(take: impl FnMut(usize) -> Bytes + Send + 'static, bytes: usize) -> Body {
+        let courtesy = (bytes > LONG).then(Courtesy::of_answer);
+        Body::Pieces(Box::new(Pieces { take: Box::new(take), bytes, open: None, courtesy }))
     }
 
     /// Splits a long answer, and has its call last until the client has taken it.
@@ -210,9 +210,8 @@ impl Body {
         if let Body::Message(Some(framed)) = self
             && framed.len() > PIECE
         {
-            let (bytes, framed) = (framed.len(), std::mem::take(framed));
-            let pieces = (0..bytes).step_by(PIECE).map(move |at| framed.slice(at..bytes.min(at + PIECE)));
-            *self = Body::in_pieces(pieces, bytes);
+            let (bytes, mut framed) = (framed.len(), std::mem::take(framed));
+            *self = Body::in_pieces(move |bytes| framed.split_to(bytes.min(framed.len())), bytes);
         }
         if let Body::Pieces(long) = self {
             long.open = open.take();
@@ -230,17 +229,18 @@ impl Body {
     }
 
     /// The same of a message that is encoded already.
-    pub fn of_encoded(message: EncodedRange, gzip: bool) -> Result<Body, Status> {
+    pub fn of_encoded(mut message: EncodedRange, gzip: bool) -> Result<Body, Status> {
         if gzip {
             let mut out = Vec::new();
-            append_packed(&mut out, &message.into_vec())?;
+            append_packed(&mut out, &message.take(usize::MAX))?;
             return Ok(Body::Message(Some(out.into())));
         }
         let mut prefix = Vec::with_capacity(PREFIX);
         prefix.put_u8(0);
         prefix.put_u32(sendable(message.bytes_left())?);
         let bytes = PREFIX + message.bytes_left();
-        Ok(Body::in_pieces(std::iter::once(prefix.into()).chain(message), bytes))
+        let mut prefix = Some(prefix);
+        Ok(Body::in_pieces(move |bytes| prefix.take().unwrap_or_else(|| message.take(bytes)).into(), bytes))
     }
 }
 
@@ -361,7 +361,7 @@ where
             rest: Bytes::new(),
             usual: 0,
             sending: Bytes::new(),
-            courtesy: Courtesy::default(),
+            courtesy: Courtesy::of_stream(),
             soon,
             gzip,
             end,
@@ -428,10 +428,12 @@ where
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>> {
+        let mut piece = PIECE;
         if self.sending.is_empty() && self.data.is_empty() && !self.rest.is_empty() {
             self.sending = std::mem::take(&mut self.rest);
-        } else if !self.sending.is_empty() {
-            ready!(self.courtesy.poll_turn(cx));
+        }
+        if !self.sending.is_empty() {
+            piece = ready!(self.courtesy.poll_turn(cx));
         } else if self.data.is_empty() && self.advance(cx).is_err() {
             return Poll::Pending;
         }
@@ -445,7 +447,7 @@ where
         }
         Poll::Ready(match self.sending.len() {
             0 => self.trailers().map(Frame::trailers),
-            length => Some(Frame::data(self.sending.split_to(length.min(PIECE)))),
+            length => Some(Frame::data(self.sending.split_to(length.min(piece)))),
         })
     }
 

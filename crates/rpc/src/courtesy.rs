@@ -2,12 +2,14 @@
 //!
 //! A socket that takes all keeps a network thread at one answer for as long as that is: 30 ms for a list of 100,000 keys. So the long
 //! answers of a thread take turns, a piece each, and between two pieces the thread looks at its other sockets. That does not let the
-//! core's thread in, where both want one processor: there the answers nap, while calls come to this thread.
+//! core's thread in, where both want one processor: there the answers nap while calls come to this thread, and their pieces are small.
 
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 use std::cell::Cell;
 use std::io;
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -17,21 +19,27 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// What gathering and sending a piece of 64 KiB takes, about.
-const PIECE: Duration = Duration::from_micros(100);
+/// Bytes that are handed to a connection at once …
+pub(crate) const PIECE: usize = 64 << 10;
+/// … and what gathering and sending them takes, about.
+const PIECE_TIME: Duration = Duration::from_micros(100);
+/// Bytes after a nap. A put passes this thread twice, and takes some 300 µs in all.
+const SMALL_PIECE: usize = 16 << 10;
 /// Long answers may send for this part of the time that others have taken: they have a fifth of a thread that is never idle.
 const WAITED_PER_SENT: u32 = 4;
 /// … but no longer in one go.
 const OWED_MAX: Duration = Duration::from_millis(2);
-/// From one piece to the next, which leaves 130 MB a second; the first is sent meanwhile.
-const NAP: Duration = Duration::from_micros(500);
-/// Answers that share this rate, as many as there are threads for lists. Of more the nap is so much shorter: they are what the thread
-/// is there for.
-const FEW: u32 = 2;
+/// From one small piece to the next on one processor, which leaves some 35 MB a second; the first is sent meanwhile.
+const NAP: Duration = Duration::from_micros(400);
+/// A shorter one would be over before the piece is sent.
+const NAP_MIN: Duration = Duration::from_micros(50);
+/// What a nap leaves has so many parts. Where more are claimed it is so much shorter: then they are what the thread is there for.
+const PARTS: u32 = 32;
+/// A stream has to keep up with the writes; a single answer, which claims one part, only to arrive within its deadline.
+const PARTS_OF_A_STREAM: u32 = PARTS / 2;
 
 thread_local! {
-    /// Who waits for the lock is served in order.
-    static TURNS: Arc<Mutex<Turns>> = Arc::default();
+    static LINE: Arc<Line> = Arc::default();
     /// A call has come since the last pause began.
     static CALLED: Cell<bool> = const { Cell::new(false) };
 }
@@ -41,40 +49,66 @@ pub(crate) fn note_call() {
     CALLED.set(true);
 }
 
-/// Whether a network thread has to share its processor with the core's, as a rule.
-fn processors_are_short() -> bool {
-    static SHORT: LazyLock<bool> = LazyLock::new(|| std::thread::available_parallelism().is_ok_and(|n| n.get() <= 2));
-    *SHORT
+/// The nap of this machine: none where a network thread need not share its processor with the core's, as a rule.
+fn full_nap() -> Duration {
+    static FULL: LazyLock<Duration> = LazyLock::new(|| match std::thread::available_parallelism().map(usize::from) {
+        Ok(1) => NAP,
+        Ok(2) => NAP / 2,
+        _ => Duration::ZERO,
+    });
+    *FULL
 }
 
 /// One long answer's place in the line.
-#[derive(Default)]
-pub(crate) struct Courtesy(Option<JoinHandle<()>>);
+pub(crate) struct Courtesy {
+    parts: u32,
+    turn: Option<JoinHandle<usize>>,
+}
 
 impl Courtesy {
-    /// Until the next piece may go.
-    pub fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub fn of_answer() -> Courtesy {
+        Courtesy { parts: 1, turn: None }
+    }
+
+    pub fn of_stream() -> Courtesy {
+        Courtesy { parts: PARTS_OF_A_STREAM, turn: None }
+    }
+
+    /// Until the next piece may go; its bytes at most.
+    pub fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
         // A task: an answer is not polled while its client takes nothing, and must not hold the others up then.
-        let turn = self.0.get_or_insert_with(|| tokio::spawn(turn(TURNS.with(Arc::clone))));
+        let turn = self.turn.get_or_insert_with(|| tokio::spawn(LINE.with(Arc::clone).wait(self.parts)));
         // It ends otherwise only with its runtime, and so does the answer.
-        drop(ready!(Pin::new(turn).poll(cx)));
-        self.0 = None;
-        Poll::Ready(())
+        let bytes = ready!(Pin::new(turn).poll(cx)).unwrap_or(PIECE);
+        self.turn = None;
+        Poll::Ready(bytes)
     }
 }
 
-async fn turn(line: Arc<Mutex<Turns>>) {
-    let mut turns = line.lock().await;
-    if !turns.is_pause_due() {
-        return;
+/// The long answers of a thread that wait for their turns.
+#[derive(Debug, Default)]
+struct Line {
+    /// Who waits for the lock is served in order.
+    turns: Mutex<(Turns, Timer)>,
+    /// What they claim.
+    parts: AtomicU32,
+}
+
+impl Line {
+    async fn wait(self: Arc<Line>, parts: u32) -> usize {
+        self.parts.fetch_add(parts, Ordering::Relaxed);
+        let (turns, timer) = &mut *self.turns.lock().await;
+        let claimed = self.parts.fetch_sub(parts, Ordering::Relaxed);
+        if !turns.is_pause_due() {
+            return PIECE;
+        }
+        let (begun, nap) = (Instant::now(), turns.nap(CALLED.take(), claimed, full_nap()));
+        // Without a descriptor to spare there is no nap.
+        if nap.is_zero() || timer.sleep(nap).await.is_err() {
+            tokio::task::yield_now().await;
+        }
+        turns.paused(nap, begun.elapsed())
     }
-    let answers = u32::try_from(Arc::strong_count(&line) - 1).unwrap_or(u32::MAX);
-    let (begun, nap) = (Instant::now(), turns.nap(CALLED.take() && processors_are_short(), answers));
-    // Without a descriptor to spare there is no nap.
-    if nap.is_zero() || sleep(nap).await.is_err() {
-        tokio::task::yield_now().await;
-    }
-    turns.waited(begun.elapsed().saturating_sub(nap));
 }
 
 /// What the long answers of a thread have in common.
@@ -82,6 +116,8 @@ async fn turn(line: Arc<Mutex<Turns>>) {
 struct Turns {
     /// Sending that they may do without a pause, for having given way.
     owed: Duration,
+    /// The last pause took so much longer than it was meant to.
+    late: Duration,
     /// Calls had come before the last pause: the core may still be at work for them.
     was_called: bool,
 }
@@ -89,53 +125,90 @@ struct Turns {
 impl Turns {
     /// Counts a piece.
     fn is_pause_due(&mut self) -> bool {
-        self.owed = self.owed.saturating_sub(PIECE);
+        self.owed = self.owed.saturating_sub(PIECE_TIME);
         self.owed.is_zero()
     }
 
-    /// Of so many `answers`; zero where it would be over before the piece is sent.
-    fn nap(&mut self, is_called: bool, answers: u32) -> Duration {
+    /// Of answers that have `claimed` so many parts.
+    fn nap(&mut self, is_called: bool, claimed: u32, full: Duration) -> Duration {
         let calls_are_about = std::mem::replace(&mut self.was_called, is_called) || is_called;
-        Some(NAP * FEW / answers.max(FEW)).filter(|nap| calls_are_about && *nap >= PIECE).unwrap_or_default()
+        Some(full * PARTS / claimed.max(PARTS)).filter(|nap| calls_are_about && *nap >= NAP_MIN).unwrap_or_default()
     }
 
-    /// A pause took so much longer than it was meant to.
-    fn waited(&mut self, time: Duration) {
-        self.owed = (time / WAITED_PER_SENT).min(OWED_MAX);
+    /// A pause that was meant to be a `nap` is over; bytes of the next piece. One late pause earns nothing: after a stall calls have
+    /// piled up, and need the thread most.
+    fn paused(&mut self, nap: Duration, took: Duration) -> usize {
+        let late = took.saturating_sub(nap);
+        self.owed = (std::mem::replace(&mut self.late, late).min(late) / WAITED_PER_SENT).min(OWED_MAX);
+        if nap.is_zero() || self.owed >= PIECE_TIME { PIECE } else { SMALL_PIECE }
     }
 }
 
 /// tokio's own timers count milliseconds.
-async fn sleep(time: Duration) -> io::Result<()> {
-    let timer = rustix::time::timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
-    let once = Itimerspec { it_interval: Timespec::default(), it_value: time.try_into().map_err(io::Error::other)? };
-    rustix::time::timerfd_settime(&timer, TimerfdTimerFlags::empty(), &once)?;
+#[derive(Debug, Default)]
+struct Timer(Option<AsyncFd<OwnedFd>>);
+
+impl Timer {
+    async fn sleep(&mut self, time: Duration) -> io::Result<()> {
+        let timer = self.0.take().map_or_else(Timer::open, Ok)?;
+        let once =
+            Itimerspec { it_interval: Timespec::default(), it_value: time.try_into().map_err(io::Error::other)? };
+        // This also forgets that it has expired before.
+        rustix::time::timerfd_settime(&timer, TimerfdTimerFlags::empty(), &once)?;
+        timer.readable().await?.clear_ready();
+        self.0 = Some(timer);
+        Ok(())
+    }
+
     #[expect(deprecated, reason = "its replacement is unsafe; an OwnedFd stays open as long as it is owned here")]
-    let timer = AsyncFd::with_interest(timer, Interest::READABLE)?;
-    timer.readable().await.map(drop)
+    fn open() -> io::Result<AsyncFd<OwnedFd>> {
+        let timer = rustix::time::timerfd_create(TimerfdClockId::Monotonic, TimerfdFlags::CLOEXEC)?;
+        AsyncFd::with_interest(timer, Interest::READABLE)
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::future::poll_fn;
-    use std::sync::atomic::{AtomicUsize, Ordering};
+    use std::sync::atomic::AtomicUsize;
 
     #[test]
     fn answers_nap_while_calls_come_and_the_less_the_more_they_are() {
         let mut turns = Turns::default();
-        let naps = [(false, 1), (true, 1), (false, 1), (false, 1), (true, 2), (true, 4), (true, 20)];
-        let naps = naps.map(|(is_called, answers)| turns.nap(is_called, answers).as_micros());
-        assert_eq!(naps, [0, 500, 500, 0, 500, 250, 0]);
+        let streams = |streams| streams * PARTS_OF_A_STREAM;
+        let naps = [
+            (false, 1),
+            (true, 1),
+            (false, 1),
+            (false, 1),
+            (true, 32),
+            (true, 64),
+            (true, streams(4)),
+            (true, streams(20)),
+        ];
+        let naps = naps.map(|(is_called, claimed)| turns.nap(is_called, claimed, NAP).as_micros());
+        assert_eq!(naps, [0, 400, 400, 0, 400, 200, 200, 0]);
+    }
+
+    /// KiB that go after the last of some pauses, each of which took so many µs longer than the `nap`.
+    fn sent_after(nap: Duration, late_us: [u64; 2]) -> usize {
+        let mut turns = Turns::default();
+        let [_, first] = late_us.map(|late| turns.paused(nap, nap + Duration::from_micros(late)));
+        (first + PIECE * std::iter::repeat_with(|| turns.is_pause_due()).take_while(|due| !due).count()) >> 10
     }
 
     #[test]
     fn a_thread_that_is_never_idle_still_sends_long_answers() {
-        for (waited_us, pieces) in [(0, 1), (400, 1), (2000, 5), (1_000_000, 20)] {
-            let mut turns = Turns::default();
-            turns.waited(Duration::from_micros(waited_us));
-            assert_eq!((1..).find(|_| turns.is_pause_due()), Some(pieces), "after {waited_us} µs");
-        }
+        let late_us = [0, 399, 400, 2000, 1_000_000];
+        assert_eq!(late_us.map(|late| sent_after(NAP, [late; 2])), [16, 16, 64, 5 * 64, 20 * 64]);
+        assert_eq!(sent_after(Duration::ZERO, [0; 2]), 64, "nobody calls");
+    }
+
+    #[test]
+    fn no_burst_follows_a_stall() {
+        assert_eq!(sent_after(NAP, [20, 10_000]), 16);
+        assert_eq!(sent_after(NAP, [10_000, 20]), 16);
     }
 
     #[tokio::test(start_paused = true)]
@@ -144,10 +217,10 @@ mod tests {
         const PIECES: usize = 10;
         let sent = Arc::new(AtomicUsize::new(0));
         // Its client takes nothing.
-        let mut stalled = Courtesy::default();
+        let mut stalled = Courtesy::of_answer();
         assert!(poll_fn(|cx| Poll::Ready(stalled.poll_turn(cx))).await.is_pending());
         for _ in 0..ANSWERS {
-            let (sent, mut courtesy) = (sent.clone(), Courtesy::default());
+            let (sent, mut courtesy) = (sent.clone(), Courtesy::of_answer());
             tokio::spawn(async move {
                 for _ in 0..PIECES {
                     poll_fn(|cx| courtesy.poll_turn(cx)).await;
@@ -165,9 +238,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_nap_lasts() {
-        let begun = Instant::now();
-        sleep(NAP).await.unwrap();
-        assert!(begun.elapsed() >= NAP);
+    async fn each_nap_lasts() {
+        let mut timer = Timer::default();
+        for _ in 0..3 {
+            let begun = Instant::now();
+            timer.sleep(NAP).await.unwrap();
+            assert!(begun.elapsed() >= NAP);
+        }
     }
 }

@@ -33,8 +33,8 @@ pub(crate) fn unexpected(answer: &Response) -> Status {
 impl<M: Member> Services<M> {
     pub async fn ask(&self, caller: Caller, request: Request) -> Result<Response, api::Error> {
         match self.0.call(caller, request).await.unwrap_or(Err(api::Error::Stopped))? {
-            Response::LargeRange(encoded) => {
-                let range = pb::RangeResponse::decode(encoded.into_vec().as_slice());
+            Response::LargeRange(mut encoded) => {
+                let range = pb::RangeResponse::decode(encoded.take(usize::MAX).as_slice());
                 range.map(Response::Range).map_err(|e| api::Error::Other(e.to_string().into()))
             }
             response => Ok(response),

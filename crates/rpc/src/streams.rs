@@ -1,7 +1,8 @@
 //! What flows out of streamed calls: how each kind of stream ends, and grpc-go's texts for requests that can't be read.
 
-use crate::answers::{PIECE, TOGETHER, append, append_begin, append_pieces};
+use crate::answers::{TOGETHER, append, append_begin, append_pieces};
 use crate::backend::{Pieces, Told};
+use crate::courtesy::PIECE;
 use crate::messages::{Messages, PREFIX, Unread};
 use crate::services::status;
 use api::pb::etcdserverpb as pb;

@@ -2,7 +2,7 @@
 //!
 //! Records are read in the order of their revisions, which is that of their pages, and are sent in that of their keys. A record is an
 //! encoded pair already: it is copied once, its page is let go, and the pieces for the wire are gathered when they are asked for. So a
-//! list takes its own size in memory, and 16 bytes a pair.
+//! list takes its own size in memory, and 16 bytes a pair, for however many clients it is.
 //!
 //! ```text
 //! blocks  [head] [pair c │ pair a │ …] [pair b │ …] [tail]      as they came
@@ -14,10 +14,10 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
+use std::sync::Arc;
 
-/// Bytes of a range beyond which it is encoded before it gets to a network thread; and of the pieces that are sent one by one, so
-/// that other answers get their turn in between.
-const PIECE: usize = 64 << 10;
+/// Bytes of a range beyond which it is encoded before it gets to a network thread.
+const LARGE: usize = 64 << 10;
 /// Bytes of a block, unless one pair has more.
 const BLOCK: usize = 256 << 10;
 /// The number of `RangeResponse.kvs`, and bytes that a pair's number and length take at most.
@@ -38,7 +38,7 @@ impl Ranged {
         let mut bytes = 0;
         let is_large = range.kvs.iter().any(|kv| {
             bytes += kv.encoded_len();
-            bytes > PIECE
+            bytes > LARGE
         });
         if !is_large {
             return Ranged::Small(range);
@@ -54,19 +54,22 @@ impl Ranged {
     }
 }
 
-/// A `RangeResponse`, byte for byte as prost encodes it. Iterates over its pieces, of 64 KiB but for the last.
+/// A `RangeResponse`, byte for byte as prost encodes it. Clones share the bytes, and each is [taken](Self::take) at its own pace.
 #[derive(Clone, Debug, PartialEq)]
-pub struct EncodedRange(Box<Parts>);
+pub struct EncodedRange {
+    parts: Arc<Parts>,
+    /// Where the next piece begins: a span, and so many bytes into it.
+    next: (usize, usize),
+    left: usize,
+}
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Debug, PartialEq)]
 struct Parts {
     without_pairs: pb::RangeResponse,
     blocks: Vec<Bytes>,
     spans: Vec<Span>,
-    /// Spans that were handed out.
-    taken: usize,
-    /// Bytes that were not.
-    left: usize,
+    /// Of all spans.
+    bytes: usize,
 }
 
 /// Bytes of a block. None has 4 GiB: the page store takes no value of 2.
@@ -80,45 +83,30 @@ struct Span {
 impl EncodedRange {
     /// Header, `more` and `count`.
     pub fn without_pairs(&self) -> &pb::RangeResponse {
-        &self.0.without_pairs
+        &self.parts.without_pairs
     }
 
     /// How many pairs it has.
     pub fn pairs(&self) -> usize {
-        self.0.spans.len() - 2
+        self.parts.spans.len() - 2
     }
 
-    /// Bytes of the pieces that are still to come.
+    /// Bytes that were not taken yet.
     pub fn bytes_left(&self) -> usize {
-        self.0.left
+        self.left
     }
 
-    /// Those as one.
-    pub fn into_vec(mut self) -> Vec<u8> {
-        self.0.take(self.0.left)
-    }
-}
-
-impl Iterator for EncodedRange {
-    type Item = Bytes;
-
-    fn next(&mut self) -> Option<Bytes> {
-        let bytes = self.0.left.min(PIECE);
-        (bytes > 0).then(|| self.0.take(bytes).into())
-    }
-}
-
-impl Parts {
-    /// The next bytes; so many must be left.
-    fn take(&mut self, bytes: usize) -> Vec<u8> {
+    /// The next bytes; fewer than asked for only at the end.
+    pub fn take(&mut self, bytes_max: usize) -> Vec<u8> {
+        let bytes = bytes_max.min(self.left);
         let mut piece = Vec::with_capacity(bytes);
         while piece.len() < bytes {
-            let span = &mut self.spans[self.taken];
-            let rest = &self.blocks[span.block][span.start as usize..span.end as usize];
-            let part = &rest[..rest.len().min(bytes - piece.len())];
-            piece.extend_from_slice(part);
-            span.start += part.len() as u32;
-            self.taken += usize::from(span.start == span.end);
+            let (at, offset) = self.next;
+            let span = self.parts.spans[at];
+            let rest = &self.parts.blocks[span.block][span.start as usize + offset..span.end as usize];
+            let part = rest.len().min(bytes - piece.len());
+            piece.extend_from_slice(&rest[..part]);
+            self.next = if part == rest.len() { (at + 1, 0) } else { (at, offset + part) };
         }
         self.left -= bytes;
         piece
@@ -136,8 +124,7 @@ impl Encoder {
     pub fn new(without_pairs: pb::RangeResponse, pairs: usize) -> Encoder {
         let head = pb::RangeResponse { header: without_pairs.header, ..Default::default() };
         let tail = pb::RangeResponse { header: None, ..without_pairs.clone() };
-        let parts =
-            Parts { without_pairs, blocks: Vec::new(), spans: Vec::with_capacity(pairs + 2), taken: 0, left: 0 };
+        let parts = Parts { without_pairs, blocks: Vec::new(), spans: Vec::with_capacity(pairs + 2), bytes: 0 };
         let mut encoder = Encoder { parts, block: Vec::new() };
         encoder.parts.spans.resize(pairs + 2, Span::default());
         encoder.add(0, head.encoded_len(), |block| head.encode_raw(block));
@@ -163,13 +150,13 @@ impl Encoder {
         write(&mut self.block);
         let (block, end) = (self.parts.blocks.len(), self.block.len());
         self.parts.spans[span] = Span { block, start: start as u32, end: end as u32 };
-        self.parts.left += end - start;
+        self.parts.bytes += end - start;
     }
 
     /// All pairs must be there.
     pub fn finish(mut self) -> EncodedRange {
         self.parts.blocks.push(self.block.into());
-        EncodedRange(Box::new(self.parts))
+        EncodedRange { left: self.parts.bytes, parts: Arc::new(self.parts), next: (0, 0) }
     }
 }
 
@@ -191,13 +178,16 @@ mod tests {
 
     #[test]
     fn a_large_range_is_encoded_in_pieces_as_prost_would_encode_the_whole() {
-        let bare = pb::RangeResponse { kvs: range(9, PIECE).kvs, ..Default::default() };
-        for range in [range(3000, 100), range(3, PIECE), range(2, 3 * BLOCK), range(200_000, 0), bare] {
+        let bare = pb::RangeResponse { kvs: range(9, LARGE).kvs, ..Default::default() };
+        for range in [range(3000, 100), range(3, LARGE), range(2, 3 * BLOCK), range(200_000, 0), bare] {
             let (whole, pairs) = (range.encode_to_vec(), range.kvs.len());
             let Ranged::Large(encoded) = Ranged::of(range, &|_| ()) else { unreachable!("{pairs} pairs are large") };
             assert_eq!((encoded.bytes_left(), encoded.pairs()), (whole.len(), pairs));
-            assert!(encoded.clone().into_vec() == whole, "{pairs} pairs");
-            assert!(encoded.eq(whole.chunks(PIECE)), "{pairs} pairs");
+            for bytes in [7, LARGE, usize::MAX] {
+                let mut own = encoded.clone();
+                assert!(whole.chunks(bytes).all(|piece| own.take(bytes) == piece), "{pairs} pairs by {bytes} bytes");
+                assert!(own.take(bytes).is_empty() && Arc::ptr_eq(&own.parts, &encoded.parts));
+            }
         }
     }
 

@@ -245,9 +245,9 @@ fn a_range_for_the_wire_is_what_a_range_would_be_encoded_as() {
         let r = pb::RangeRequest { limit: r.limit * 20, revision: r.revision * 5 - n % 2, ..r };
         let wire = applied.range_for_the_wire(&r, &|_| true).map(|ranged| match ranged {
             Ranged::Small(range) => range.encode_to_vec(),
-            Ranged::Large(pieces) => {
+            Ranged::Large(mut encoded) => {
                 large += 1;
-                pieces.collect::<Vec<_>>().concat()
+                encoded.take(usize::MAX)
             }
         });
         let whole = applied.range(&r).map(|range| range.encode_to_vec());

@@ -2,10 +2,10 @@
 
 use crate::conn::Conn;
 use crate::control::Control;
-use crate::runner::{self, Plan};
+use crate::runner::{self, Plan, Workload};
 use crate::skim;
-use crate::wire::{Failure, Rpc, Target};
-use crate::workloads::kv::{Range, RangeMode, malformed};
+use crate::wire::{Failure, Rpc, Target, frame, single_in_parts};
+use crate::workloads::kv::malformed;
 use crate::workloads::watch;
 use crate::{pacer::Pace, runner::runtime};
 use api::pb::etcdserverpb as pb;
@@ -37,6 +37,8 @@ pub enum Disturbance {
     /// Twenty clients list all keys over and over.
     List {
         keys: u64,
+        /// No two of their requests are the same.
+        distinct: bool,
     },
 }
 
@@ -94,7 +96,7 @@ fn disturb(what: Disturbance, target: &Target, duration: Duration) -> Result<u64
             control.compact(revision, true).map(|()| 1)
         }
         Disturbance::Defragment => again_and_again(duration, |_| Control::open(target)?.defragment().map(|()| 1)),
-        Disturbance::List { keys } => list(target, keys, duration),
+        Disturbance::List { keys, distinct } => list(target, Lists { keys, distinct }, duration),
     }
 }
 
@@ -140,9 +142,42 @@ fn everything(start_revision: i64) -> Bytes {
     watch::framed(create)
 }
 
-fn list(target: &Target, keys: u64, duration: Duration) -> Result<u64, Failure> {
-    let all = Bytes::from_static(&[0]);
-    let request = pb::RangeRequest { key: all.clone(), range_end: all, serializable: true, ..Default::default() };
+/// Lists of all keys, which are counted as they come. To keep twenty would take the load's core and machine 600 MB of fresh memory.
+struct Lists {
+    keys: u64,
+    distinct: bool,
+}
+
+impl Lists {
+    async fn list(&self, conn: &mut Conn, sequence: u64) -> Result<(), Failure> {
+        let all = Bytes::from_static(&[0]);
+        // A limit beyond all keys changes nothing else.
+        let limit = if self.distinct { i64::from(i32::MAX).saturating_add_unsigned(sequence) } else { 0 };
+        let request =
+            pb::RangeRequest { key: all.clone(), range_end: all, limit, serializable: true, ..Default::default() };
+        let mut kvs = 0;
+        let count = |part: &[u8]| skim::range(part).map(|seen| kvs += seen.kvs).ok_or_else(malformed);
+        single_in_parts(conn.ask(Rpc::Range, frame(&request)).await?, count).await?;
+        match kvs == self.keys {
+            true => Ok(()),
+            false => Err(Failure::Wrong(format!("{kvs} pairs instead of {}", self.keys))),
+        }
+    }
+}
+
+impl Workload for Lists {
+    type Worker = ();
+
+    async fn prepare(&self, _id: usize, _conn: &mut Conn) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    async fn once(&self, _worker: &mut (), conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
+        (0, self.list(conn, sequence).await)
+    }
+}
+
+fn list(target: &Target, lists: Lists, duration: Duration) -> Result<u64, Failure> {
     let plan = Plan {
         target: target.clone(),
         conns: LISTERS,
@@ -155,8 +190,7 @@ fn list(target: &Target, keys: u64, duration: Duration) -> Result<u64, Failure> 
         sample: false,
         servers: Vec::new(),
     };
-    let range = Arc::new(Range::fixed(request, RangeMode::Unary, Some(keys)));
-    let outcome = runner::run(&plan, &range).map_err(|error| Failure::Transport(error.to_string()))?;
+    let outcome = runner::run(&plan, &Arc::new(lists)).map_err(|error| Failure::Transport(error.to_string()))?;
     match outcome.lanes.first().and_then(|lane| lane.errors().keys().next()) {
         Some(error) => Err(Failure::Wrong(error.clone())),
         None => Ok(outcome.done()),

@@ -150,7 +150,7 @@ pub const RATE_TO_FEW: &str = "rate ÷ that of 1000 clients";
 pub const P99_TO_CALM: &str = "p99 ÷ undisturbed";
 pub const P99_TO_CALM_AFTER: &str = "p99 ÷ undisturbed after";
 pub const PUT_P99_TO_CALM: &str = "put p99 ÷ unwatched";
-const BEFORE: [&str; 3] = ["before: p50 ms", "before: p90 ms", "before: p99 ms"];
+const CALM: [&str; 3] = ["calm: p50 ms", "calm: p90 ms", "calm: p99 ms"];
 const AFTER: [&str; 3] = ["after: p50 ms", "after: p90 ms", "after: p99 ms"];
 pub const PUT_P99: &str = "put p99 ms";
 pub const RSS_ANON: &str = "RssAnon MiB";
@@ -301,12 +301,20 @@ impl Measure {
                 Err(failure) => *figures.errors.entry(format!("disturbance: {failure}")).or_default() += 1,
             }
         }
-        figures.rate_and_times(&disturbed, elapsed);
-        figures.against_calm(P99_TO_CALM, &disturbed, &calm, BEFORE);
-        // The calm before it follows the copy of a large database, and a disk that is still restless of that flatters the ratio.
-        if let Disturbance::Compact { .. } = what {
+        // A host stalls now and then, and a longer time is more likely to hold that: the calm lasts as long as the disturbance.
+        let after = |duration| {
             std::thread::sleep(SETTLE);
-            figures.against_calm(P99_TO_CALM_AFTER, &disturbed, &together(&undisturbed(each)?), AFTER);
+            undisturbed(duration).map(|outcome| together(&outcome))
+        };
+        let (compacts, overtime) = (matches!(what, Disturbance::Compact { .. }), elapsed.saturating_sub(self.duration));
+        if !compacts && overtime >= self.round {
+            calm.merge(after(overtime)?);
+        }
+        figures.rate_and_times(&disturbed, elapsed);
+        figures.against_calm(P99_TO_CALM, &disturbed, &calm, CALM);
+        // The calm before it follows the copy of a large database, and a disk that is still restless of that flatters the ratio.
+        if compacts {
+            figures.against_calm(P99_TO_CALM_AFTER, &disturbed, &after(elapsed)?, AFTER);
         }
         // What the disturbance costs is not the puts'.
         if let Some([_, after]) = &servers {
@@ -355,7 +363,7 @@ impl Measure {
         figures.rate_and_times(&outcome.events, outcome.took);
         figures.puts(&outcome.puts, outcome.puts_took);
         if let Some(calm) = calm {
-            figures.against_calm(PUT_P99_TO_CALM, &outcome.puts, &calm, BEFORE);
+            figures.against_calm(PUT_P99_TO_CALM, &outcome.puts, &calm, CALM);
         }
         figures.cost(&outcome.servers, outcome.own_cpu, outcome.events.len());
         Ok(figures)

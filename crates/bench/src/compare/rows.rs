@@ -4,7 +4,7 @@ use super::disturb::Disturbance;
 use std::fmt;
 
 /// Rows of `--rows all`, in the table's order.
-pub const ALL: [&str; 29] = [
+pub const ALL: [&str; 30] = [
     "put-1",
     "put-64",
     "put-1000",
@@ -26,6 +26,7 @@ pub const ALL: [&str; 29] = [
     "open-put-compact",
     "open-put-defrag",
     "open-put-list",
+    "open-put-list-distinct",
     "watch-1-500",
     "watch-100-500",
     "watch-1-max",
@@ -160,7 +161,8 @@ fn disturbance_of(name: &str, sizes: &Sizes) -> Option<Option<Disturbance>> {
         "-watch" => Some(Disturbance::Watch { behind: sizes.behind }),
         "-compact" => Some(Disturbance::Compact { revisions: sizes.compacted }),
         "-defrag" => Some(Disturbance::Defragment),
-        "-list" => Some(Disturbance::List { keys: sizes.keys }),
+        "-list" => Some(Disturbance::List { keys: sizes.keys, distinct: false }),
+        "-list-distinct" => Some(Disturbance::List { keys: sizes.keys, distinct: true }),
         _ => return None,
     })
 }

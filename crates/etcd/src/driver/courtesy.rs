@@ -8,7 +8,7 @@
 //! |---|---|
 //! | none lately | not at all |
 //! | now and then | as long as it worked |
-//! | with each stretch | so long that all long work together has one part in [`SHARE`] of the processors, if that is longer |
+//! | with each stretch | so long that all long work together has one part in [`SHARE`] of the processors, if that is longer; then the next stretch is a short one |
 //!
 //! Work is what the thread had of a processor. On a busy one it waits longer than it works; who slept for that as well would
 //! hardly come on.
@@ -21,6 +21,10 @@ use std::time::{Duration, Instant};
 
 /// Work in one go: how long a call may wait for it.
 const STRETCH: Duration = Duration::from_micros(100);
+/// … and beside calls that follow each other closely, of which each would meet several. Sleeping so often costs a tenth more.
+const SHORT_STRETCH: Duration = Duration::from_micros(35);
+/// Who wakes so much too late shares a processor that is never idle: calls wait for each other there, and short stretches would starve him.
+const LATE: Duration = Duration::from_micros(500);
 /// Calls are about for so long after one was seen: who waits for this very processor can't show that he does.
 const ABOUT: Duration = Duration::from_millis(5);
 /// A nap at most: however many threads have long work, each comes on.
@@ -28,7 +32,7 @@ const NAP_MAX: Duration = Duration::from_millis(2);
 /// Beside calls that follow each other closely, long work has one part in so many of the processors.
 const SHARE: u32 = 8;
 /// Bytes of work between two looks at the clock: some 10 µs.
-const LOOK: usize = 8 << 10;
+const LOOK: usize = 4 << 10;
 /// What a step takes beside its bytes, as bytes.
 const STEP: usize = 128;
 
@@ -121,6 +125,8 @@ pub struct Courtesy {
     bytes: Cell<usize>,
     /// What the thread had worked when its stretch began.
     since: Cell<Duration>,
+    /// How long that may be.
+    stretch: Cell<Duration>,
     seen: Cell<Seen>,
     weight: Cell<u32>,
 }
@@ -128,13 +134,21 @@ pub struct Courtesy {
 impl Courtesy {
     pub fn new(shared: Arc<Shared>) -> Courtesy {
         let seen = Cell::new(Seen::new(&shared.calls));
-        Courtesy { shared, bytes: Cell::new(0), since: Cell::new(worked()), seen, weight: Cell::new(1) }
+        Courtesy {
+            shared,
+            bytes: Cell::new(0),
+            since: Cell::new(worked()),
+            stretch: Cell::new(STRETCH),
+            seen,
+            weight: Cell::new(1),
+        }
     }
 
     /// A piece of work begins.
     pub fn begin(&self) {
         self.bytes.set(0);
         self.since.set(worked());
+        self.stretch.set(STRETCH);
         self.weight.set(1);
     }
 
@@ -152,14 +166,21 @@ impl Courtesy {
         self.bytes.set(0);
         let so_far = worked();
         let stretch = so_far.saturating_sub(self.since.get());
-        if stretch < STRETCH {
+        if stretch < self.stretch.get() {
             return;
         }
         self.since.set(so_far);
-        let mut seen = self.seen.get();
-        std::thread::sleep(seen.nap(stretch, self.weight.get(), Instant::now(), &self.shared.calls));
+        let (mut seen, now) = (self.seen.get(), Instant::now());
+        let nap = seen.nap(stretch, self.weight.get(), now, &self.shared.calls);
         self.seen.set(seen);
+        std::thread::sleep(nap);
+        self.stretch.set(next_stretch(stretch, nap, now.elapsed()));
     }
+}
+
+/// After one in which a thread `worked`, and a `nap` that `took` so long.
+fn next_stretch(worked: Duration, nap: Duration, took: Duration) -> Duration {
+    if nap > worked && took < nap + LATE { SHORT_STRETCH } else { STRETCH }
 }
 
 /// Processor time that this thread has had.
@@ -184,6 +205,15 @@ mod tests {
         // Nothing was done for anybody: he may wait for this processor.
         assert_eq!(nap(5000), WORK);
         assert_eq!(nap(6200), Duration::ZERO, "and then he may not");
+    }
+
+    #[test]
+    fn stretches_are_short_only_while_the_share_binds_and_the_processor_has_time_to_spare() {
+        let long_nap = WORK * (SHARE - 1);
+        assert_eq!(next_stretch(WORK, long_nap, long_nap + WORK), SHORT_STRETCH);
+        for (nap, took) in [(Duration::ZERO, Duration::ZERO), (WORK, 2 * WORK), (long_nap, long_nap + LATE)] {
+            assert_eq!(next_stretch(WORK, nap, took), STRETCH, "{nap:?} took {took:?}");
+        }
     }
 
     #[test]

@@ -21,6 +21,7 @@ pub mod hub;
 pub mod image;
 mod incoming;
 pub(crate) mod join;
+mod lists;
 mod log;
 mod memory;
 mod meter;

@@ -7,14 +7,12 @@
 //! Nothing bounds the queue by itself: it holds answers of calls that are open, and those are bounded by the streams that
 //! connections may have.
 
-use super::readers::{Job, Readers};
-use super::{Shared, Ticket, slow, trace};
-use rpc::metrics;
+use super::readers::{Job, Readers, observe};
+use super::{Shared, Ticket, trace};
 use server::member::Outcome;
-use server::{Request, Response, Who, access, read};
+use server::{Request, Who, access, read};
 use std::sync::Arc;
 use std::time::Instant;
-use store::Kind;
 use tokio::sync::{mpsc, oneshot};
 
 /// Deliveries between two looks at sockets and timers: a few µs each, small reads mostly.
@@ -114,24 +112,14 @@ pub fn run(shared: &Shared, readers: &Readers, ticket: Ticket, who: Who, request
         return ticket.answer(Err(e));
     }
     let begun = Instant::now();
-    let quick = read::quick(&applied, &request);
-    if let (Some(outcome), Request::Range(_)) = (&quick, &request) {
-        metrics::RANGES.inc();
-        metrics::RANGE.of(Kind::Range, outcome.is_ok()).observe_seconds(begun.elapsed());
-    }
-    if let Some(Ok(Response::Txn(response))) = &quick {
-        metrics::RANGES.add(super::readers::ranges(response));
-    }
-    if let Some(outcome) = &quick {
-        let asked = ticket.begun();
-        slow::read(&request, outcome.as_ref().map_err(ToString::to_string), (asked, begun), shared.slow_apply);
-    }
-    match quick {
-        Some(Ok(response)) => ticket.answer(Ok(response)),
-        Some(Err(store::Error::Refused(e))) => ticket.answer(Err(e)),
+    let outcome = match read::quick(&applied, &request) {
+        Some(Ok(response)) => Ok(response),
+        Some(Err(store::Error::Refused(e))) => Err(e),
         Some(Err(store::Error::Fatal(text))) => super::core::die(&server::Fatal::new(text)),
-        None => readers.run(Job::Read { ticket, who, request }),
-    }
+        None => return readers.run(Job::Read { ticket, who, request }),
+    };
+    observe(&request, &outcome, (ticket.begun(), begun), shared.slow_apply);
+    ticket.answer(outcome);
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! be held up.
 //!
 //! Unary reads share small pools, lists one and single keys another: somebody's lists keep nobody from a large object, or from one
-//! that is not in memory. Catching up has a thread, or a watcher would wait for lists with each piece of the past, and its cache
+//! that is not in memory. Who asks for a list that waits already [shares it](Lists). Catching up has a thread, or a watcher would wait for lists with each piece of the past, and its cache
 //! list everything anew. Hashes look at the whole database, for tens of seconds where it is large: they have a thread for
 //! themselves, too, one after the other. A stream (RangeStream, Snapshot) may be as slow as its client, so it has
 //! a thread of its own: clients that stop reading must not take the pool away from the others. What it looks at is held
@@ -10,13 +10,16 @@
 
 use super::courtesy::Courtesy;
 use super::image::Outgoing;
+use super::lists::Lists;
 use super::queue::{Sender, queue};
 use super::{Chunks, Image, Shared, Ticket, background, core::die, slow};
 use api::pb::etcdserverpb as pb;
 use crossbeam_channel::bounded;
 use rpc::metrics;
+use server::member::Outcome;
 use server::{Request, Response, Who, access, read};
 use sha2::{Digest, Sha256};
+use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::TrySendError;
@@ -40,7 +43,9 @@ const STALL_PACE: Duration = Duration::from_millis(2);
 /// … and so many times until it looks what it keeps from others.
 const STALL_LOOK: u32 = 250;
 /// What is read of history, the hub and a network thread have to pass on: all three together keep to the share of long work.
-const HISTORY_WEIGHT: u32 = 3;
+const HISTORY_WEIGHT: u32 = 2;
+/// What handing an answer to one more asker takes, as bytes of work.
+const HAND_OVER: usize = 4 << 10;
 
 /// One read.
 #[derive(Debug)]
@@ -50,13 +55,24 @@ pub enum Job {
     History { job: HistoryJob, reply: super::hub::Feed },
 }
 
+/// What a thread of a pool is given.
+enum Task {
+    Job(Job),
+    /// For all who [wait for it](Lists).
+    List(pb::RangeRequest),
+}
+
+/// Who waits for a single answer.
+type Asker = (Ticket, Who);
+
 /// The pools.
 #[derive(Clone)]
 pub struct Readers {
-    lists: Sender<Job>,
-    keys: Sender<Job>,
-    history: Sender<Job>,
-    hashes: Sender<Job>,
+    lists: Sender<Task>,
+    keys: Sender<Task>,
+    history: Sender<Task>,
+    hashes: Sender<Task>,
+    askers: Arc<Lists<Asker>>,
     shared: Arc<Shared>,
     streams: Arc<AtomicUsize>,
 }
@@ -67,61 +83,68 @@ impl Readers {
     /// # Errors
     /// The operating system gave no thread.
     pub fn start(threads: usize, shared: &Arc<Shared>) -> std::io::Result<Readers> {
+        let askers = Arc::new(Lists::new(QUEUE_MAX));
+        let pool = |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &askers);
         Ok(Readers {
-            lists: pool("lister", threads, QUEUE_MAX, shared)?,
-            keys: pool("reader", threads, QUEUE_MAX, shared)?,
-            history: pool("historian", 1, QUEUE_MAX, shared)?,
-            hashes: pool("hasher", 1, HASHES_MAX, shared)?,
+            lists: pool("lister", threads, QUEUE_MAX)?,
+            keys: pool("reader", threads, QUEUE_MAX)?,
+            history: pool("historian", 1, QUEUE_MAX)?,
+            hashes: pool("hasher", 1, HASHES_MAX)?,
+            askers,
             shared: shared.clone(),
             streams: Arc::default(),
         })
     }
 
-    fn pool_for(&self, job: &Job) -> &Sender<Job> {
-        match job {
-            Job::History { .. } => &self.history,
+    /// Queues a read, or starts a stream.
+    pub fn run(&self, job: Job) {
+        let pool = match job {
+            Job::Read { ticket: Ticket::Chunks(_), .. } | Job::Snapshot { .. } => return self.stream(job),
+            // Catching up must not be lost: there is one of these at a time.
+            Job::History { .. } => return drop(self.history.send(Task::Job(job))),
+            Job::Read { ticket, who, request: Request::Range(range) } if !range.range_end.is_empty() => {
+                return self.list(range, (ticket, who));
+            }
             Job::Read { request: Request::Hash(_) | Request::HashKv(_), .. } => &self.hashes,
-            Job::Read { request: Request::Range(range), .. } if range.range_end.is_empty() => &self.keys,
-            Job::Read { request: Request::MemberList(_), .. } => &self.keys,
-            Job::Read { .. } | Job::Snapshot { .. } => &self.lists,
+            Job::Read { request: Request::Range(_) | Request::MemberList(_), .. } => &self.keys,
+            Job::Read { .. } => &self.lists,
+        };
+        self.queue(pool, Task::Job(job));
+    }
+
+    fn list(&self, range: pb::RangeRequest, asker: Asker) {
+        match self.askers.join(range, asker) {
+            Ok(Some(range)) => self.queue(&self.lists, Task::List(range)),
+            Ok(None) => {}
+            Err((ticket, _)) => ticket.answer(Err(api::Error::RequestTooManyRequests)),
         }
     }
 
-    /// Queues a read, or starts a stream.
-    pub fn run(&self, job: Job) {
-        if let Job::Read { ticket: Ticket::Chunks(_), .. } | Job::Snapshot { .. } = job {
-            return self.stream(job);
-        }
-        match self.pool_for(&job).try_send(job) {
-            Ok(()) => {}
-            Err(TrySendError::Full(Job::Read { ticket, .. } | Job::Snapshot { ticket })) => {
-                ticket.answer(Err(api::Error::RequestTooManyRequests));
+    fn queue(&self, pool: &Sender<Task>, task: Task) {
+        let (task, why) = match pool.try_send(task) {
+            Ok(()) => return,
+            Err(TrySendError::Full(task)) => (task, api::Error::RequestTooManyRequests),
+            Err(TrySendError::Disconnected(task)) => (task, api::Error::Stopped),
+        };
+        match task {
+            Task::Job(job) => job.refuse(why),
+            Task::List(range) => {
+                self.askers.take(&range).into_iter().for_each(|(ticket, _)| ticket.answer(Err(why.clone())));
             }
-            Err(TrySendError::Disconnected(Job::Read { ticket, .. } | Job::Snapshot { ticket })) => {
-                ticket.answer(Err(api::Error::Stopped));
-            }
-            // Catching up must not be lost: there is one of these at a time.
-            Err(TrySendError::Full(job)) => drop(self.history.send(job)),
-            Err(TrySendError::Disconnected(_)) => {}
         }
     }
 
     fn stream(&self, job: Job) {
-        let refuse = |job: Job| {
-            if let Job::Read { ticket, .. } | Job::Snapshot { ticket } = job {
-                ticket.answer(Err(api::Error::RequestTooManyRequests));
-            }
-        };
         if self.streams.fetch_add(1, Ordering::Relaxed) >= STREAMS_MAX {
             self.streams.fetch_sub(1, Ordering::Relaxed);
-            return refuse(job);
+            return job.refuse(api::Error::RequestTooManyRequests);
         }
         let (shared, streams) = (self.shared.clone(), self.streams.clone());
         // Handed over when there is a thread to take it: a client must be told when there is none.
         let (hand, taken) = bounded(1);
         let started = background("stream".into(), move || {
             if let Ok(job) = taken.recv() {
-                work(&shared, job, &Courtesy::new(shared.clone()));
+                counted(|| look(&shared, job, &Courtesy::new(shared.clone())));
             }
             streams.fetch_sub(1, Ordering::Relaxed);
         });
@@ -131,27 +154,44 @@ impl Readers {
             Err(e) => {
                 self.streams.fetch_sub(1, Ordering::Relaxed);
                 tracing::warn!(error = %e, "cannot start a thread for a stream");
-                refuse(job);
+                job.refuse(api::Error::RequestTooManyRequests);
             }
         }
     }
 }
 
-/// Threads that take jobs from one queue.
-fn pool(name: &str, threads: usize, waiting_max: usize, shared: &Arc<Shared>) -> std::io::Result<Sender<Job>> {
-    let (jobs, waiting) = queue::<Job>(waiting_max);
+impl Job {
+    fn refuse(self, why: api::Error) {
+        if let Job::Read { ticket, .. } | Job::Snapshot { ticket } = self {
+            ticket.answer(Err(why));
+        }
+    }
+}
+
+/// Threads that take tasks from one queue.
+fn pool(
+    name: &str,
+    threads: usize,
+    waiting_max: usize,
+    shared: &Arc<Shared>,
+    askers: &Arc<Lists<Asker>>,
+) -> std::io::Result<Sender<Task>> {
+    let (tasks, waiting) = queue(waiting_max);
     for n in 0..threads {
-        let (shared, waiting) = (shared.clone(), waiting.clone());
+        let (shared, waiting, askers) = (shared.clone(), waiting.clone(), askers.clone());
         background(format!("{name}-{n}"), move || {
             super::memory::keep_for_long_work();
             let courtesy = Courtesy::new(shared.clone());
-            for job in waiting.iter() {
+            for task in waiting.iter() {
                 courtesy.begin();
-                work(&shared, job, &courtesy);
+                counted(|| match task {
+                    Task::Job(job) => look(&shared, job, &courtesy),
+                    Task::List(range) => answer(&shared, askers.take(&range), &Request::Range(range), &courtesy),
+                });
             }
         })?;
     }
-    Ok(jobs)
+    Ok(tasks)
 }
 
 /// Sends when there is room; false when the client is gone, or as good as gone: then the channel closes without an end,
@@ -181,84 +221,100 @@ fn send_meanwhile<T>(out: &mpsc::Sender<T>, mut message: T, meanwhile: &mut dyn 
     }
 }
 
-fn work(shared: &Shared, job: Job, courtesy: &Courtesy) {
+fn counted(read: impl FnOnce()) {
     metrics::OPEN_READS.add(1);
-    look(shared, job, courtesy);
+    read();
     metrics::OPEN_READS.add(-1);
 }
 
 fn look(shared: &Shared, job: Job, courtesy: &Courtesy) {
-    let applied = shared.applied.load_full();
     let pace: Pace<'_> = &|bytes| courtesy.step(bytes);
     match job {
         Job::Snapshot { ticket: Ticket::Image(out) } => {
             let begun = Instant::now();
-            snapshot(shared, applied, &out, pace);
-            return metrics::BACKEND_SNAPSHOT.observe_seconds(begun.elapsed());
+            snapshot(shared, shared.applied.load_full(), &out, pace);
+            metrics::BACKEND_SNAPSHOT.observe_seconds(begun.elapsed());
         }
         Job::Read { ticket: Ticket::Chunks(out), who, request: Request::Range(request) } => {
+            let applied = shared.applied.load_full();
             range_stream(shared, &applied, &who, request, &out, pace);
+            applied.let_go(pace);
         }
-        // Nobody waits any longer: lists that took too long would be read on beside those that are asked for in their place.
-        Job::Read { ticket, .. } if !ticket.is_awaited() => {}
-        // The state may be another than the one that was asked before.
-        Job::Read { ticket, who, request } => {
-            let patience: Patience<'_> = &|bytes| {
-                pace(bytes);
-                ticket.is_awaited()
-            };
-            match checked(&applied, &who, request, patience, (ticket.begun(), shared.slow_apply)) {
-                Ok(response) => ticket.answer(Ok(response)),
-                Err(Error::Refused(e)) => ticket.answer(Err(e)),
-                Err(Error::Fatal(text)) => die(&server::Fatal::new(text)),
-            }
-        }
+        Job::Read { ticket, who, request } => answer(shared, vec![(ticket, who)], &request, courtesy),
         Job::Snapshot { ticket } => ticket.answer(Err(api::Error::Other("not a snapshot stream".into()))),
         Job::History { job, reply } => {
             courtesy.weigh(HISTORY_WEIGHT);
+            let applied = shared.applied.load_full();
             let result: HistoryResult = match job.run_paced(&*applied, pace, &|| shared.applied.load().revision()) {
                 Ok(result) => result,
                 Err(e) => die(&server::Fatal::new(e.to_string())),
             };
             reply.history(result);
+            applied.let_go(pace);
+        }
+    }
+}
+
+/// Reads once for all who have asked for the same.
+fn answer(shared: &Shared, askers: Vec<Asker>, request: &Request, courtesy: &Courtesy) {
+    let pace: Pace<'_> = &|bytes| courtesy.step(bytes);
+    let applied = shared.applied.load_full();
+    let tickets = permitted(askers, request, &applied);
+    if !tickets.is_empty() {
+        let gone = Cell::new(0);
+        let patience: Patience<'_> = &|bytes| {
+            pace(bytes);
+            gone.set(gone.get() + tickets[gone.get()..].iter().take_while(|ticket| !ticket.is_awaited()).count());
+            gone.get() < tickets.len()
+        };
+        let begun = Instant::now();
+        let outcome = read::run_for_the_wire(&applied, request.clone(), patience).map_err(|e| match e {
+            Error::Refused(e) => e,
+            Error::Fatal(text) => die(&server::Fatal::new(text)),
+        });
+        for (n, (outcome, ticket)) in std::iter::repeat_n(outcome, tickets.len()).zip(tickets).enumerate() {
+            if n > 0 {
+                pace(HAND_OVER);
+            }
+            observe(request, &outcome, (ticket.begun(), begun), shared.slow_apply);
+            ticket.answer(outcome);
         }
     }
     applied.let_go(pace);
 }
 
-fn checked(
-    applied: &Applied,
-    who: &Who,
-    request: Request,
-    patience: Patience<'_>,
-    (asked, limit): (Option<Instant>, Duration),
-) -> Result<Response, Error> {
-    access::check_read(who, &request, applied)?;
-    let histograms = |well| match &request {
-        Request::Range(_) => Some(metrics::RANGE.of(Kind::Range, well)),
-        Request::Hash(_) => Some(&metrics::HASH),
-        Request::HashKv(_) => Some(&metrics::HASH_KV),
-        _ => None,
-    };
-    let (well, ill) = (histograms(true), histograms(false));
-    metrics::RANGES.add(u64::from(matches!(request, Request::Range(_))));
-    let shown = matches!(request, Request::Range(_) | Request::Txn(_)).then(|| request.clone());
-    let begun = Instant::now();
-    let outcome = read::run_for_the_wire(applied, request, patience);
-    if let Some(request) = shown {
-        slow::read(&request, outcome.as_ref().map_err(ToString::to_string), (asked, begun), limit);
+/// Those who still wait, and may read that; the state may be another than the one that was asked before. Lists that took too long
+/// would be read on beside those that are asked for in their place.
+fn permitted(askers: Vec<Asker>, request: &Request, applied: &Applied) -> Vec<Ticket> {
+    let mut tickets = Vec::with_capacity(askers.len());
+    for (ticket, who) in askers.into_iter().filter(|(ticket, _)| ticket.is_awaited()) {
+        match access::check_read(&who, request, applied) {
+            Ok(()) => tickets.push(ticket),
+            Err(e) => ticket.answer(Err(e)),
+        }
     }
-    if let Ok(Response::Txn(response)) = &outcome {
-        metrics::RANGES.add(ranges(response));
+    tickets
+}
+
+/// Tells metrics and log of one asker's read.
+pub fn observe(request: &Request, outcome: &Outcome, (asked, begun): (Option<Instant>, Instant), slow: Duration) {
+    if let Request::Range(_) | Request::Txn(_) = request {
+        slow::read(request, outcome.as_ref().map_err(ToString::to_string), (asked, begun), slow);
     }
-    if let Some(histogram) = if outcome.is_ok() { well } else { ill } {
-        histogram.observe_seconds(begun.elapsed());
+    match (request, outcome) {
+        (Request::Range(_), _) => {
+            metrics::RANGES.inc();
+            metrics::RANGE.of(Kind::Range, outcome.is_ok()).observe_seconds(begun.elapsed());
+        }
+        (Request::Hash(_), _) => metrics::HASH.observe_seconds(begun.elapsed()),
+        (Request::HashKv(_), _) => metrics::HASH_KV.observe_seconds(begun.elapsed()),
+        (_, Ok(Response::Txn(response))) => metrics::RANGES.add(ranges(response)),
+        _ => {}
     }
-    outcome
 }
 
 /// Ranges that a transaction was made of.
-pub fn ranges(txn: &pb::TxnResponse) -> u64 {
+fn ranges(txn: &pb::TxnResponse) -> u64 {
     let count = |op: &pb::ResponseOp| match &op.response {
         Some(pb::response_op::Response::ResponseRange(_)) => 1,
         Some(pb::response_op::Response::ResponseTxn(inner)) => ranges(inner),
@@ -317,7 +373,7 @@ fn snapshot(shared: &Shared, applied: Arc<Applied>, out: &Image, pace: Pace<'_>)
     let mut image = Outgoing::new(applied.image(), shared.images.clone());
     let version = applied.storage_version().unwrap_or_default().to_owned();
     // The rest of it would be kept as long as the client takes.
-    drop(applied);
+    applied.let_go(pace);
     let total = image.size();
     let mut digest = Sha256::new();
     let mut sent = 0;

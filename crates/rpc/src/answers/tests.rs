@@ -135,7 +135,11 @@ async fn pauses(mut body: Body) -> usize {
 
 #[tokio::test]
 async fn long_answers_and_large_messages_of_streams_wait_for_their_turns() {
-    let unary = |pieces| Body::in_pieces(std::iter::repeat_n(Bytes::from(vec![7; PIECE]), pieces), pieces * PIECE);
+    let unary = |pieces| {
+        let mut body = Body::message(vec![7; pieces * PIECE].into());
+        body.keep_open(&mut None);
+        body
+    };
     let pieces = LONG / PIECE;
     assert_eq!(pauses(unary(pieces)).await, 0);
     assert!(pauses(unary(pieces + 1)).await > pieces);
