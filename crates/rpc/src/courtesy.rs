@@ -206,7 +206,6 @@ mod tests {
         assert_eq!(sent_after(Duration::ZERO, [0; 2]), 64, "nobody calls");
     }
 
-    /// Saturated watches of ten streams were delivered seven times as late without.
     #[test]
     fn many_streams_send_whole_pieces_and_are_owed_for_each_late_pause() {
         let mut turns = Turns::default();

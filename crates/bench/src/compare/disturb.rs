@@ -149,15 +149,24 @@ struct Lists {
 }
 
 impl Lists {
-    async fn list(&self, conn: &mut Conn, sequence: u64) -> Result<(), Failure> {
+    /// `newest`: the revision of this client's last list.
+    async fn list(&self, newest: &mut i64, conn: &mut Conn, sequence: u64) -> Result<(), Failure> {
         let all = Bytes::from_static(&[0]);
         // A limit beyond all keys changes nothing else.
         let limit = if self.distinct { i64::from(i32::MAX).saturating_add_unsigned(sequence) } else { 0 };
         let request =
             pb::RangeRequest { key: all.clone(), range_end: all, limit, serializable: true, ..Default::default() };
-        let mut kvs = 0;
-        let count = |part: &[u8]| skim::range(part).map(|seen| kvs += seen.kvs).ok_or_else(malformed);
+        let (mut kvs, mut revision) = (0, 0);
+        let count = |part: &[u8]| {
+            let seen = skim::range(part).ok_or_else(malformed)?;
+            (kvs, revision) = (kvs + seen.kvs, revision.max(seen.revision));
+            Ok(())
+        };
         single_in_parts(conn.ask(Rpc::Range, frame(&request)).await?, count).await?;
+        if revision < *newest {
+            return Err(Failure::Wrong(format!("revision {revision} after {newest}")));
+        }
+        *newest = revision;
         match kvs == self.keys {
             true => Ok(()),
             false => Err(Failure::Wrong(format!("{kvs} pairs instead of {}", self.keys))),
@@ -166,14 +175,14 @@ impl Lists {
 }
 
 impl Workload for Lists {
-    type Worker = ();
+    type Worker = i64;
 
-    async fn prepare(&self, _id: usize, _conn: &mut Conn) -> Result<(), Failure> {
-        Ok(())
+    async fn prepare(&self, _id: usize, _conn: &mut Conn) -> Result<i64, Failure> {
+        Ok(1)
     }
 
-    async fn once(&self, _worker: &mut (), conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
-        (0, self.list(conn, sequence).await)
+    async fn once(&self, newest: &mut i64, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>) {
+        (0, self.list(newest, conn, sequence).await)
     }
 }
 

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 /// Work in one go: how long a call may wait for it.
 const STRETCH: Duration = Duration::from_micros(100);
-/// … and beside calls that follow each other closely, of which each would meet several. Sleeping so often costs a tenth more.
+/// … and beside calls that follow each other closely, of which each would meet several. The work then takes a quarter to a half longer.
 const SHORT_STRETCH: Duration = Duration::from_micros(35);
 /// Who wakes so much too late shares a processor that is never idle: calls wait for each other there, and short stretches would starve him.
 const LATE: Duration = Duration::from_micros(500);
