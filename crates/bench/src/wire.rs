@@ -408,8 +408,7 @@ pub async fn single_in_parts(
 ) -> Result<(), Failure> {
     let mut messages = Messages::of(open(response).await?);
     let (mut promised, mut taken) = (None, 0);
-    while let Some(chunk) = messages.body.data().await.transpose()? {
-        messages.body.flow_control().release_capacity(chunk.len())?;
+    while let Some(chunk) = messages.next_chunk().await? {
         let partial = &mut messages.partial;
         partial.extend_from_slice(&chunk);
         if promised.is_none() {
@@ -464,13 +463,18 @@ impl Messages {
             if let Some(message) = self.buffered()? {
                 return Ok(Some(message));
             }
-            let Some(chunk) = self.body.data().await else {
+            let Some(chunk) = self.next_chunk().await? else {
                 return self.end().await.map(|()| None);
             };
-            let chunk = chunk?;
-            self.body.flow_control().release_capacity(chunk.len())?;
             self.chunk = chunk;
         }
+    }
+
+    /// The next bytes of the body; the server may send as many more.
+    async fn next_chunk(&mut self) -> Result<Option<Bytes>, Failure> {
+        let Some(chunk) = self.body.data().await.transpose()? else { return Ok(None) };
+        self.body.flow_control().release_capacity(chunk.len())?;
+        Ok(Some(chunk))
     }
 
     /// A whole message out of what has come; otherwise all of that is in `partial` afterwards.

@@ -68,7 +68,8 @@ fn a_comparison_of_the_server_with_itself_has_no_errors() {
     let (a, b) = (format!("one={}", server.display()), format!("two={}", server.display()));
     let dir = std::env::temp_dir().join(format!("bench-black-box-{}", std::process::id()));
     std::fs::create_dir(&dir).expect("a folder for temporary files can be made in");
-    let rows = "put-4,range-l-4,txn-mixed-2,lease-2,open-put,open-put-watch,watch-1-100,watch-2-max,load";
+    let rows = "put-4,range-l-4,txn-mixed-2,lease-2,open-put,open-put-watch,open-put-list,open-put-list-distinct,\
+                open-put-compact,open-put-defrag,watch-1-100,watch-2-max,load";
     let output = bench(&[
         "compare",
         "--dir",
@@ -91,6 +92,8 @@ fn a_comparison_of_the_server_with_itself_has_no_errors() {
         "200",
         "--behind",
         "50",
+        "--compacted",
+        "300",
         "--watchers",
         "20",
         "--open-clients",
