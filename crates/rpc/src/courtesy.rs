@@ -107,7 +107,7 @@ impl Line {
         if nap.is_zero() || timer.sleep(nap).await.is_err() {
             tokio::task::yield_now().await;
         }
-        turns.paused(nap, begun.elapsed(), claimed)
+        turns.paused(nap, begun.elapsed())
     }
 }
 
@@ -136,12 +136,11 @@ impl Turns {
     }
 
     /// A pause that was meant to be a `nap` is over; bytes of the next piece. One late pause earns nothing: after a stall calls have
-    /// piled up, and need the thread most. Answers that have `claimed` more than a nap leaves can afford neither that nor small pieces.
-    fn paused(&mut self, nap: Duration, took: Duration, claimed: u32) -> usize {
-        let (late, is_crowded) = (took.saturating_sub(nap), claimed > PARTS);
-        let before = std::mem::replace(&mut self.late, late);
-        self.owed = (if is_crowded { late } else { late.min(before) } / WAITED_PER_SENT).min(OWED_MAX);
-        if is_crowded || nap.is_zero() || self.owed >= PIECE_TIME { PIECE } else { SMALL_PIECE }
+    /// piled up, and need the thread most.
+    fn paused(&mut self, nap: Duration, took: Duration) -> usize {
+        let late = took.saturating_sub(nap);
+        self.owed = (std::mem::replace(&mut self.late, late).min(late) / WAITED_PER_SENT).min(OWED_MAX);
+        if nap.is_zero() || self.owed >= PIECE_TIME { PIECE } else { SMALL_PIECE }
     }
 }
 
@@ -195,7 +194,7 @@ mod tests {
     /// KiB that go after the last of some pauses, each of which took so many µs longer than the `nap`.
     fn sent_after(nap: Duration, late_us: [u64; 2]) -> usize {
         let mut turns = Turns::default();
-        let [_, first] = late_us.map(|late| turns.paused(nap, nap + Duration::from_micros(late), 1));
+        let [_, first] = late_us.map(|late| turns.paused(nap, nap + Duration::from_micros(late)));
         (first + PIECE * std::iter::repeat_with(|| turns.is_pause_due()).take_while(|due| !due).count()) >> 10
     }
 
@@ -204,14 +203,6 @@ mod tests {
         let late_us = [0, 399, 400, 2000, 1_000_000];
         assert_eq!(late_us.map(|late| sent_after(NAP, [late; 2])), [16, 16, 64, 5 * 64, 20 * 64]);
         assert_eq!(sent_after(Duration::ZERO, [0; 2]), 64, "nobody calls");
-    }
-
-    #[test]
-    fn many_streams_send_whole_pieces_and_are_owed_for_each_late_pause() {
-        let mut turns = Turns::default();
-        assert_eq!(turns.paused(NAP, NAP, 3 * PARTS_OF_A_STREAM), PIECE);
-        turns.paused(NAP, NAP + 8 * PIECE_TIME, 3 * PARTS_OF_A_STREAM);
-        assert!(!turns.is_pause_due());
     }
 
     #[test]
