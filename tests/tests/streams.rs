@@ -93,6 +93,28 @@ async fn watch_again_and_again(data: &std::path::Path, others: bool) {
     }
 }
 
+/// Many clients' puts are applied together, before any of their events is sent. A watcher that fell behind for that would be given
+/// several revisions in one response, from the history.
+#[tokio::test]
+async fn a_watcher_keeps_up_with_a_thousand_puts_at_once() {
+    const PUTS: usize = 1000;
+    let folder = TempDir::new("atonce");
+    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let wire = std::sync::Arc::new(Wire::connect(&server.client_url()).await);
+    let mut stream = wire.stream(ask::WATCH, ask::create(ask::watch("k", "")).encode_to_vec().into(), &[]);
+    let created: pb::WatchResponse = stream.next().await.expect("an answer").expect("no end");
+    assert!(created.created);
+    let put = |wire: std::sync::Arc<Wire>| async move {
+        let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", "v")).await.expect("a put");
+    };
+    let puts: tokio::task::JoinSet<()> = std::iter::repeat_n(wire.clone(), PUTS).map(put).collect();
+    for n in 0..PUTS {
+        let told: pb::WatchResponse = stream.next().await.expect("an event").expect("no end");
+        assert_eq!(told.events.len(), 1, "response {n}");
+    }
+    puts.join_all().await;
+}
+
 #[tokio::test]
 async fn watchers_that_a_compaction_overtakes_are_all_told() {
     let folder = TempDir::new("overtaken");
@@ -108,11 +130,12 @@ async fn watchers_that_a_compaction_overtakes_are_all_told() {
         ask::create(pb::WatchCreateRequest { watch_id: n, start_revision: 2, ..ask::watch(&format!("k{n}"), "") })
     };
     let mut stream = wire.stream(ask::WATCH, create(1).encode_to_vec().into(), &[]);
-    for n in 2..=1000 {
+    // More than the stream's outbox holds.
+    for n in 2..=3000 {
         stream.send(&create(n));
     }
     let mut told = std::collections::BTreeSet::new();
-    while told.len() < 1000 {
+    while told.len() < 3000 {
         let response: pb::WatchResponse = stream.next().await.expect("an answer").expect("no end");
         if response.canceled {
             assert_eq!(response.compact_revision, 8);

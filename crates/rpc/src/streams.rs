@@ -308,6 +308,7 @@ mod tests {
             term: 3,
             max_request_bytes: 1 << 20,
             progress_interval_ms: 1000,
+            outbox_max: 128,
         };
         let (mut hub, stream, mut out) = (Hub::new(config), StreamId(1), Vec::new());
         hub.handle(Input::Open { stream, now_ms: 0, jitter_ms: 0 }, &mut out);

@@ -11,9 +11,11 @@ use pb::watch_request::RequestUnion;
 use server::Who;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
-use store::watch::{Config, Effect, HistoryJob, HistoryResult, Hub, Input, OUTBOX_MAX, StreamId};
+use store::watch::{Config, Effect, HistoryJob, HistoryResult, Hub, Input, StreamId};
 use store::{Applied, Change};
 
+/// Places of a stream's outbox: fewer than the driver's, so that the writes of a short run fill them.
+pub const OUTBOX_MAX: usize = 128;
 /// As the driver: the hub keeps to `OUTBOX_MAX` places, answers to requests come on top.
 const CHANNEL: usize = OUTBOX_MAX + 64;
 /// A stream's interval is that much longer at most (`crates/etcd/src/driver` spreads them), ms.
@@ -114,6 +116,7 @@ fn new_hub(applied: &Applied, progress_interval_ms: u64) -> Hub {
         term: applied.term(),
         max_request_bytes,
         progress_interval_ms,
+        outbox_max: OUTBOX_MAX,
     })
 }
 

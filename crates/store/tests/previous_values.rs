@@ -21,6 +21,7 @@ fn hub(applied: &Applied, start_revision: i64, out: &mut Vec<Effect>) -> Hub {
         term: 1,
         max_request_bytes: 1 << 20,
         progress_interval_ms: 1000,
+        outbox_max: 128,
     });
     hub.handle(Input::Open { stream: STREAM, now_ms: 0, jitter_ms: 0 }, out);
     let create = pb::WatchCreateRequest {

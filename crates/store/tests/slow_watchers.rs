@@ -8,9 +8,10 @@ use api::pb::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 use std::collections::BTreeMap;
 use store::Options;
-use store::watch::{Config, Effect, Hub, Input, OUTBOX_BYTES, OUTBOX_MAX, StreamId};
+use store::watch::{Config, Effect, Hub, Input, OUTBOX_BYTES, StreamId};
 use world::World;
 
+const OUTBOX_MAX: usize = 128;
 const STREAMS: u64 = 4;
 const WATCHERS: u64 = 1000;
 const VALUE: usize = 16 << 10;
@@ -83,6 +84,7 @@ fn t18_slow_watchers_hold_memory_within_the_limit() {
         term: 1,
         max_request_bytes: 3 << 19,
         progress_interval_ms: 600_000,
+        outbox_max: OUTBOX_MAX,
     });
     let mut transport = Transport::default();
     for n in 0..WATCHERS {

@@ -216,6 +216,7 @@ fn watches(input: &[u8]) -> bool {
         term: 1,
         max_request_bytes: 64 << 10,
         progress_interval_ms: 1000,
+        outbox_max: 128,
     });
     let mut effects = Vec::new();
     hub.handle(Input::Open { stream: StreamId(1), now_ms: 0, jitter_ms: 0 }, &mut effects);

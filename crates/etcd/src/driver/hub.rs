@@ -20,7 +20,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering, fence};
 use std::sync::mpsc::TrySendError;
 use std::time::{Duration, Instant};
-use store::watch::{Burst, Effect, HistoryResult, Hub, Input, OUTBOX_MAX, StreamId};
+use store::watch::{Burst, Effect, HistoryResult, Hub, Input, StreamId};
 use store::{Applied, Change};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
@@ -36,6 +36,9 @@ const ASLEEP: Duration = Duration::from_secs(3600);
 const DOZE: Duration = Duration::from_millis(2);
 /// Inputs handled before outboxes are looked at again.
 const BATCH_MAX: usize = 1024;
+/// Places of a stream's outbox. They must hold what is applied before a network thread has its next turn: a batch of a thousand clients.
+/// With etcd's 128 (`chanBufLen`) watchers whose clients read at once were sent to the history, and were tens of milliseconds late.
+pub const OUTBOX_MAX: usize = 1024;
 /// Room in a stream's channel: the hub keeps to [`OUTBOX_MAX`] places for events, answers to requests come on top.
 const STREAM_CHANNEL: usize = OUTBOX_MAX + 64;
 /// Requests of one stream on their way to the hub.
@@ -263,8 +266,8 @@ pub struct Runner {
     outlets: BTreeMap<u64, Outlet>,
     /// Those that responses wait in, perhaps.
     waiting: BTreeSet<u64>,
-    /// How soon is looked again whether clients took something: at once while they do. A stream has a hundred places, and
-    /// may have thousands of watchers that see different things.
+    /// How soon is looked again whether clients took something: at once while they do. A stream may have many more
+    /// watchers that see different things than it has places.
     pace_ms: u64,
     /// When all streams were looked at, ms.
     looked_ms: u64,

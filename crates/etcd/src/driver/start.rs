@@ -135,6 +135,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
         term: member.applied().term(),
         max_request_bytes,
         progress_interval_ms: shared.progress_interval_ms,
+        outbox_max: hub::OUTBOX_MAX,
     };
     let runner = hub::Runner::new(
         Hub::new(hub_config),

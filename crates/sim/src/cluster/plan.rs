@@ -1,7 +1,7 @@
 //! What a seed's world is like. Swarm: each seed has its own mix, and lacks most faults, so that none hides another.
 
 use crate::rng::Rng;
-use store::watch::OUTBOX_MAX;
+use crate::streams::OUTBOX_MAX;
 
 /// Faults that the world knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -41,7 +41,7 @@ const PLAIN: [Plainer; 17] = [
     ("no-quota", |plan| plan.quota = 0),
     ("same-addresses", |plan| plan.readdress = false),
     ("usual-pages", |plan| plan.page_size = 4096),
-    ("room-for-events", |plan| plan.outbox = store::watch::OUTBOX_MAX),
+    ("room-for-events", |plan| plan.outbox = crate::streams::OUTBOX_MAX),
     ("fast-links", |plan| (plan.delay_us, plan.slow_link) = ((50, 200), 1)),
     ("fast-disks", |plan| (plan.sync_us, plan.job_delay_us) = ((50, 300), 10_000)),
 ];

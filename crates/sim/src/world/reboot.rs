@@ -4,6 +4,7 @@ use super::{CLUSTER_ID, COMPACTION_PAUSE_MS, ELECTION_TICKS, MEMBER_ID, SEGMENT_
 use crate::files;
 use crate::model::MIN_LEASE_TTL;
 use crate::ops::REQUEST_BYTES_MAX;
+use crate::streams::OUTBOX_MAX;
 use crate::streams::Streams;
 use crate::verdict::{self, Evidence};
 use disk::{Crash, Fault};
@@ -11,7 +12,6 @@ use server::member::{Beginning, BootConfig, Choices, Config, Founder, RELEASE_DE
 use server::{Member, Output};
 use store::History as _;
 use store::lessor::CHECKPOINT_MS;
-use store::watch::OUTBOX_MAX;
 
 /// Crashes in a row while the member comes up, at most.
 const BOOT_CRASHES_MAX: u64 = 4;

@@ -30,6 +30,9 @@ pub struct Config {
     /// Bytes; a response is fragmented at 512 KiB above.
     pub max_request_bytes: usize,
     pub progress_interval_ms: u64,
+    /// Places of a stream's outbox, at least one. A response takes one; so does a [`Burst`], which takes little more memory:
+    /// watchers that see the same do not fall behind for being many, unless the first of them fills the outbox.
+    pub outbox_max: usize,
 }
 
 /// What happens to the hub.
@@ -200,7 +203,7 @@ impl Hub {
                 let interval = self.config.progress_interval_ms.saturating_add(jitter_ms);
                 // The number of a stream that is open already is given anew: the old one ends.
                 self.close(stream, out);
-                self.streams.insert(stream, Stream::new(now_ms, interval));
+                self.streams.insert(stream, Stream::new(now_ms, interval, self.config.outbox_max));
             }
             Input::Close { stream } => self.close(stream, out),
             Input::Request { stream, request, permitted } => self.request(stream, request, permitted, out),

@@ -36,10 +36,7 @@ pub use burst::{Burst, Events};
 pub use history::{HistoryJob, HistoryResult};
 pub use hub::{Config, Counts, Effect, Hub, Input, StreamId};
 
-/// Places of a stream's outbox (etcd `chanBufLen`). A response takes one; so does a [`Burst`], which takes little more memory:
-/// watchers that see the same do not fall behind for being many, unless the first of them fills the outbox.
-pub const OUTBOX_MAX: usize = 128;
-/// … and bytes of events: a stream that holds as many is given no more until its client takes some. One response may go
+/// Bytes of events in a stream's outbox: one that holds as many is given no more until its client takes some. One response may go
 /// beyond, with a read's worth of history at most. Two reads' worth, so that several watchers share one.
 pub const OUTBOX_BYTES: usize = 8 << 20;
 /// Watchers served by one history read (etcd `maxWatchersPerSync`).

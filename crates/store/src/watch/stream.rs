@@ -1,6 +1,6 @@
 //! One stream: its watchers, its outbox, its ticker.
 
-use super::{OUTBOX_BYTES, OUTBOX_MAX};
+use super::OUTBOX_BYTES;
 use crate::{Change, Event, Prev};
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb;
@@ -158,6 +158,7 @@ pub(super) struct Stream {
     waiting: VecDeque<Place>,
     /// Of all of them.
     waiting_bytes: usize,
+    outbox_max: usize,
     /// Places kept for responses that follow at once.
     pub reserved: usize,
     next_id: i64,
@@ -168,12 +169,13 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    pub fn new(now_ms: u64, interval_ms: u64) -> Stream {
+    pub fn new(now_ms: u64, interval_ms: u64, outbox_max: usize) -> Stream {
         Stream {
             watchers: BTreeMap::new(),
             compacted: BTreeSet::new(),
             waiting: VecDeque::new(),
             waiting_bytes: 0,
+            outbox_max,
             reserved: 0,
             next_id: 0,
             tick_ms: now_ms.saturating_add(interval_ms),
@@ -195,7 +197,7 @@ impl Stream {
     }
 
     pub fn has_room(&self) -> bool {
-        self.waiting.len() + self.reserved < OUTBOX_MAX && self.waiting_bytes < OUTBOX_BYTES
+        self.waiting.len() + self.reserved < self.outbox_max && self.waiting_bytes < OUTBOX_BYTES
             || failpoint::mutant!("outboxUnbounded")
     }
 
@@ -236,7 +238,7 @@ impl Stream {
                 }
             }
         }
-        let mut room = if self.has_room() { OUTBOX_MAX - self.waiting.len() } else { 0 };
+        let mut room = if self.has_room() { self.outbox_max - self.waiting.len() } else { 0 };
         let mut told = Vec::new();
         while room > 0
             && let Some(id) = self.owed.pop_first()

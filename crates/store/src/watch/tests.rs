@@ -49,6 +49,7 @@ impl History for Past {
     }
 }
 
+pub(super) const OUTBOX_MAX: usize = 128;
 const S: StreamId = StreamId(1);
 
 fn hub(revision: i64) -> Hub {
@@ -59,6 +60,7 @@ fn hub(revision: i64) -> Hub {
         term: 3,
         max_request_bytes: 1 << 20,
         progress_interval_ms: 1000,
+        outbox_max: OUTBOX_MAX,
     });
     hub.handle(Input::Open { stream: S, now_ms: 0, jitter_ms: 0 }, &mut Vec::new());
     hub

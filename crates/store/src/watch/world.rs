@@ -2,6 +2,7 @@
 //! all kinds; gaps, compactions, delayed reads. Each watcher is held against what it must see. (etcd's robustness
 //! tests name the guarantees: ordered, unique, atomic, reliable, resumable, bookmarkable, filter, prevKV.)
 
+use super::tests::OUTBOX_MAX;
 use super::*;
 use crate::{Change, Event, History, Prev};
 use api::pb::etcdserverpb as pb;
@@ -172,6 +173,7 @@ impl World {
             term: 3,
             max_request_bytes: 1 << 20,
             progress_interval_ms: 5,
+            outbox_max: OUTBOX_MAX,
         };
         World {
             random: Rng(seed),
