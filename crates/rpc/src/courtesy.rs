@@ -29,15 +29,14 @@ const SMALL_PIECE: usize = 16 << 10;
 const WAITED_PER_SENT: u32 = 4;
 /// … but no longer in one go.
 const OWED_MAX: Duration = Duration::from_millis(2);
-/// From one small piece to the next on one processor, which leaves some 20 MB a second; the first is sent meanwhile. Twice that rate
-/// adds a third to the p99 of puts that keep the processor half busy.
-const NAP: Duration = Duration::from_micros(800);
+/// From one small piece to the next on one processor, which leaves some 35 MB a second; the first is sent meanwhile.
+const NAP: Duration = Duration::from_micros(400);
 /// A shorter one would be over before the piece is sent.
 const NAP_MIN: Duration = Duration::from_micros(50);
 /// What a nap leaves has so many parts. Where more are claimed it is so much shorter: then they are what the thread is there for.
 const PARTS: u32 = 32;
 /// A stream has to keep up with the writes; a single answer, which claims one part, only to arrive within its deadline.
-const PARTS_OF_A_STREAM: u32 = 2 * PARTS;
+const PARTS_OF_A_STREAM: u32 = PARTS / 2;
 
 thread_local! {
     static LINE: Arc<Line> = Arc::default();
@@ -54,7 +53,7 @@ pub(crate) fn note_call() {
 fn full_nap() -> Duration {
     static FULL: LazyLock<Duration> = LazyLock::new(|| match std::thread::available_parallelism().map(usize::from) {
         Ok(1) => NAP,
-        Ok(2) => NAP / 4,
+        Ok(2) => NAP / 2,
         _ => Duration::ZERO,
     });
     *FULL
@@ -184,13 +183,12 @@ mod tests {
             (false, 1),
             (false, 1),
             (true, 32),
-            (true, 40),
-            (true, streams(1)),
+            (true, 64),
             (true, streams(4)),
-            (true, streams(9)),
+            (true, streams(20)),
         ];
         let naps = naps.map(|(is_called, claimed)| turns.nap(is_called, claimed, NAP).as_micros());
-        assert_eq!(naps, [0, 800, 800, 0, 800, 640, 400, 100, 0]);
+        assert_eq!(naps, [0, 400, 400, 0, 400, 200, 200, 0]);
     }
 
     /// KiB that go after the last of some pauses, each of which took so many µs longer than the `nap`.
