@@ -518,6 +518,34 @@ fn a_follower_whose_disk_is_slow_disturbs_nobody_and_a_leader_hands_over() {
     assert_eq!(wait(keys(&channel)), ["after", "beside", "stuck"]);
 }
 
+/// They all wait for the same checkpoint, and are more than may be committed and not applied.
+#[test]
+fn a_crowd_of_writers_that_has_waited_for_the_page_store_is_not_refused() {
+    const CONNECTIONS: usize = 16;
+    const WRITERS_OF_EACH: usize = 1000;
+    const PUTS: usize = 3;
+    let folder = Folder::new("crowd");
+    let mut member = Member::start(&folder.0);
+    member.arm("beforeCommit", "sleep(\"1500ms\")");
+    let request = pb::PutRequest { key: "key".into(), value: vec![b'v'; 4000].into(), ..Default::default() };
+    let refusals = wait(async {
+        let mut writers = tokio::task::JoinSet::new();
+        for _ in 0..CONNECTIONS {
+            for channel in std::iter::repeat_n(member.channel().await, WRITERS_OF_EACH) {
+                let request = request.clone();
+                writers.spawn(async move {
+                    for _ in 0..PUTS {
+                        call::<_, pb::PutResponse>(&channel, "KV/Put", request.clone()).await?;
+                    }
+                    Ok::<(), Status>(())
+                });
+            }
+        }
+        writers.join_all().await.into_iter().filter_map(Result::err).collect::<Vec<_>>()
+    });
+    assert!(refusals.is_empty(), "{} writers were refused: {}", refusals.len(), refusals[0]);
+}
+
 #[test]
 fn a_setting_of_the_environment_holds_from_the_start() {
     for name in ["beforeApplyOneConfChange", "beforePublishing"] {

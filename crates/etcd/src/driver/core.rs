@@ -75,7 +75,7 @@ pub struct Core {
     pub seen: Seen,
     /// After a step of a compaction, unless something comes: the network may want this processor.
     pub nap: Duration,
-    /// Writes that wait for the page store.
+    /// Writes that wait for the page store, or for apply.
     pub brake: Brake<(Ticket, Who, Request)>,
     pub first_election: FirstElection,
     /// Gate `StopGRPCServiceOnDefrag`: a member that defragments asks balancers to send others elsewhere.
@@ -260,9 +260,12 @@ impl Core {
 
     fn step(&mut self, outputs: &mut Vec<Output<Ticket>>) -> Result<bool, Fatal> {
         let nap = std::mem::take(&mut self.nap);
-        let wait = match self.peers.are_waiting() || self.member.has_backlog() {
+        self.look_at_the_page_store();
+        self.brake.look_at_apply(self.member.apply_gap());
+        let before = self.clock.now_ms();
+        let wait = match self.peers.are_waiting() || self.member.has_backlog() || self.brake.has_next(before) {
             true => Duration::ZERO,
-            false => Duration::from_millis(self.member.next_tick_ms().saturating_sub(self.clock.now_ms())).max(nap),
+            false => Duration::from_millis(self.member.next_tick_ms().saturating_sub(before)).max(nap),
         };
         // Only while it waits: a core that hangs on its disk must not seem to serve.
         self.shared.at_rest.store(self.member.is_alone_and_current(), Ordering::SeqCst);
@@ -277,9 +280,10 @@ impl Core {
             self.shared.calls.count();
         }
         let now = self.clock.now_ms();
-        self.look_at_the_page_store();
         let inputs: Vec<Input> = self.peers.take().take(BATCH_MAX).collect();
         inputs.into_iter().for_each(|input| self.hear(input));
+        // What peers and the log's writer say may commit many entries at once.
+        self.brake.look_at_apply(self.member.apply_gap());
         for message in first.into_iter().chain(self.inbox.try_iter().take(BATCH_MAX)) {
             match message {
                 Message::Call { ticket, who, request } => {
@@ -290,7 +294,10 @@ impl Core {
                 }
                 Message::Checkpointed(done) => self.member.checkpointed(now, *done)?,
                 Message::CapturePrev(on) => self.member.set_capture_prev(on),
-                Message::Logged(done) => self.member.logged(*done),
+                Message::Logged(done) => {
+                    self.member.logged(*done);
+                    self.brake.look_at_apply(self.member.apply_gap());
+                }
                 Message::Versions(versions) => self.member.peer_versions(&versions),
                 Message::Corrupt(member) => self.member.raise_corrupt(member),
                 Message::Peers => {}
@@ -336,7 +343,7 @@ impl Core {
         self.shared.is_behind.store(is_behind, Ordering::Relaxed);
     }
 
-    /// Writes that need not wait for the page store any longer.
+    /// Writes that need not wait any longer.
     fn let_go_on(&mut self, now: u64) {
         if self.brake.holds_none() {
             return;

@@ -9,7 +9,7 @@ use store::auth::Claim;
 use store::validate;
 
 /// Committed but not applied entries beyond which proposals are refused (etcd `maxGapBetweenApplyAndCommitIndex`).
-const APPLY_GAP_MAX: u64 = 5000;
+pub const APPLY_GAP_MAX: u64 = 5000;
 /// … and beyond which clients' revocations are, where they have priority (etcd `maxPriorityGap`).
 const APPLY_GAP_PRIORITY_MAX: u64 = 10_000;
 
@@ -230,8 +230,7 @@ impl<T> Member<T> {
         wrap: fn(T) -> Waiter<T>,
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) -> Result<(), (T, api::Error)> {
-        let status = self.raft.basic_status();
-        if status.hard_state.commit.saturating_sub(status.applied) > gap {
+        if self.apply_gap() > gap {
             return Err((ticket, api::Error::RequestTooManyRequests));
         }
         // A majority whose disks stall, or a page store that does: what waits for them is held in memory.
@@ -252,6 +251,12 @@ impl<T> Member<T> {
         }
         self.submit(id, data, wrap(ticket), self.is_between_leaders());
         Ok(())
+    }
+
+    /// Entries that are committed and not applied. Beyond [`APPLY_GAP_MAX`] proposals are refused.
+    pub fn apply_gap(&self) -> u64 {
+        let status = self.raft.basic_status();
+        status.hard_state.commit.saturating_sub(status.applied)
     }
 
     /// Of what was proposed and waits for a majority, or for a leader.

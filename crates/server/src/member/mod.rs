@@ -26,6 +26,7 @@ mod turn;
 mod verify;
 mod versions;
 
+pub use admit::APPLY_GAP_MAX;
 pub use boot::{Beginning, BootConfig, Founder};
 pub use checkpoint::{CheckpointDone, CheckpointJob, JobKind};
 pub use figures::{Figures, Tally};
