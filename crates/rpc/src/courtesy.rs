@@ -27,8 +27,16 @@ const PIECE_TIME: Duration = Duration::from_micros(100);
 const SMALL_PIECE: usize = 16 << 10;
 /// Long answers may send for this part of the time that others have taken: they have a fifth of a thread that is never idle.
 const WAITED_PER_SENT: u32 = 4;
-/// … but no longer in one go.
-const OWED_MAX: Duration = Duration::from_millis(2);
+/// By so much a pause may be late, on average, where the thread has time to spare: measured 60 µs beside 8 clients that put, 230 beside 64.
+const LATE_USUAL: Duration = Duration::from_micros(200);
+/// Pauses have to be later by so much in all before that is owed: calls that have piled up in a stall are through by then, and need the
+/// thread most until they are.
+const STANDING: Duration = Duration::from_millis(50);
+/// A pause counts as late by so much at most: a stall says nothing of the thread's load, and no more than 2 ms are sent in one go.
+const LATE_MAX: Duration = Duration::from_millis(8);
+/// Naps that go on without a call, after as many with one: 25 ms on one processor. A steady stream of calls has gaps where its clients
+/// stall, or all wait for one sync; what comes after those is late already.
+const NAPS_AHEAD_MAX: u32 = 64;
 /// From one small piece to the next on one processor, which leaves some 35 MB a second; the first is sent meanwhile.
 const NAP: Duration = Duration::from_micros(400);
 /// A shorter one would be over before the piece is sent.
@@ -116,10 +124,10 @@ impl Line {
 struct Turns {
     /// Sending that they may do without a pause, for having given way.
     owed: Duration,
-    /// The last pause took so much longer than it was meant to.
+    /// How much longer than they were meant to the last pauses took, less [`LATE_USUAL`] of each.
     late: Duration,
-    /// Calls had come before the last pause: the core may still be at work for them.
-    was_called: bool,
+    /// Naps to come if no call does: the core may still be at work for the last ones, and more may follow.
+    naps_ahead: u32,
 }
 
 impl Turns {
@@ -131,15 +139,19 @@ impl Turns {
 
     /// Of answers that have `claimed` so many parts.
     fn nap(&mut self, is_called: bool, claimed: u32, full: Duration) -> Duration {
-        let calls_are_about = std::mem::replace(&mut self.was_called, is_called) || is_called;
+        let calls_are_about = is_called || self.naps_ahead > 0;
+        self.naps_ahead = match is_called {
+            true => NAPS_AHEAD_MAX.min(self.naps_ahead + 1),
+            false => self.naps_ahead.saturating_sub(1),
+        };
         Some(full * PARTS / claimed.max(PARTS)).filter(|nap| calls_are_about && *nap >= NAP_MIN).unwrap_or_default()
     }
 
-    /// A pause that was meant to be a `nap` is over; bytes of the next piece. One late pause earns nothing: after a stall calls have
-    /// piled up, and need the thread most.
+    /// A pause that was meant to be a `nap` is over; bytes of the next piece.
     fn paused(&mut self, nap: Duration, took: Duration) -> usize {
-        let late = took.saturating_sub(nap);
-        self.owed = (std::mem::replace(&mut self.late, late).min(late) / WAITED_PER_SENT).min(OWED_MAX);
+        let late = took.saturating_sub(nap).min(LATE_MAX);
+        self.late = (self.late + late).saturating_sub(LATE_USUAL).min(2 * STANDING);
+        self.owed = if self.late >= STANDING { late / WAITED_PER_SENT } else { Duration::ZERO };
         if nap.is_zero() || self.owed >= PIECE_TIME { PIECE } else { SMALL_PIECE }
     }
 }
@@ -191,24 +203,39 @@ mod tests {
         assert_eq!(naps, [0, 400, 400, 0, 400, 200, 200, 0]);
     }
 
+    #[test]
+    fn a_gap_in_a_steady_stream_of_calls_does_not_end_the_naps() {
+        for (called, expected) in [(1, 1), (10, 10), (10_000, NAPS_AHEAD_MAX as usize)] {
+            let mut turns = Turns::default();
+            (0..called).for_each(|_| assert_eq!(turns.nap(true, 1, NAP), NAP));
+            let naps = std::iter::repeat_with(|| turns.nap(false, 1, NAP)).take_while(|nap| !nap.is_zero());
+            assert_eq!(naps.count(), expected, "after {called} pauses with calls");
+        }
+    }
+
     /// KiB that go after the last of some pauses, each of which took so many µs longer than the `nap`.
-    fn sent_after(nap: Duration, late_us: [u64; 2]) -> usize {
+    fn sent_after(nap: Duration, late_us: &[u64]) -> usize {
         let mut turns = Turns::default();
-        let [_, first] = late_us.map(|late| turns.paused(nap, nap + Duration::from_micros(late)));
+        let first = late_us.iter().fold(0, |_, late| turns.paused(nap, nap + Duration::from_micros(*late)));
         (first + PIECE * std::iter::repeat_with(|| turns.is_pause_due()).take_while(|due| !due).count()) >> 10
     }
 
     #[test]
     fn a_thread_that_is_never_idle_still_sends_long_answers() {
-        let late_us = [0, 399, 400, 2000, 1_000_000];
-        assert_eq!(late_us.map(|late| sent_after(NAP, [late; 2])), [16, 16, 64, 5 * 64, 20 * 64]);
-        assert_eq!(sent_after(Duration::ZERO, [0; 2]), 64, "nobody calls");
+        let late_us = [0, 399, 1200, 2000, 1_000_000];
+        assert_eq!(late_us.map(|late| sent_after(NAP, &[late; 100])), [16, 16, 3 * 64, 5 * 64, 20 * 64]);
+        assert_eq!(sent_after(NAP, &[0, 0, 4000].repeat(50)), 10 * 64, "it is idle during the core's syncs");
+        assert_eq!(sent_after(Duration::ZERO, &[0; 2]), 64, "nobody calls");
     }
 
     #[test]
     fn no_burst_follows_a_stall() {
-        assert_eq!(sent_after(NAP, [20, 10_000]), 16);
-        assert_eq!(sent_after(NAP, [10_000, 20]), 16);
+        let stall = [20, 1_000_000, 8000, 4000, 4000, 2000, 1000, 500, 20];
+        for pauses in 1..=stall.len() {
+            assert_eq!(sent_after(NAP, &stall[..pauses]), 16, "after {pauses}");
+        }
+        let long_ago = [&[8000; 1000][..], &[20; 600], &stall[..4]].concat();
+        assert_eq!(sent_after(NAP, &long_ago), 16, "the thread was never idle once");
     }
 
     #[tokio::test(start_paused = true)]
