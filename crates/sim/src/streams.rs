@@ -92,7 +92,7 @@ pub struct Streams {
     next_stream: u64,
     pub want_prev: Option<bool>,
     progress_interval_ms: u64,
-    /// Places that the hub is never told are free: its outbox is smaller by them.
+    /// Places that the hub is never told are free: its outbox is smaller by them, until [`Streams::drain`].
     withheld: usize,
     pub delivered: u64,
     /// Responses that are parts of others.

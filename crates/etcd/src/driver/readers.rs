@@ -245,12 +245,18 @@ fn look(shared: &Shared, job: Job, courtesy: &Courtesy) {
         Job::History { job, reply } => {
             courtesy.weigh(HISTORY_WEIGHT);
             let applied = shared.applied.load_full();
-            let result: HistoryResult = match job.run_paced(&*applied, pace, &|| shared.applied.load().revision()) {
+            let present = || shared.applied.load().revision();
+            let result: HistoryResult = match job.run_paced(&*applied, pace, &present) {
                 Ok(result) => result,
                 Err(e) => die(&server::Fatal::new(e.to_string())),
             };
+            let until = result.gives_way_until();
             reply.history(result);
-            applied.let_go(pace);
+            applied.let_go(&|bytes| {
+                if present() <= until {
+                    pace(bytes);
+                }
+            });
         }
     }
 }

@@ -44,6 +44,15 @@ pub struct HistoryResult {
     /// The state's revision when it was read.
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
+    gives_way_until: i64,
+}
+
+impl HistoryResult {
+    /// Up to which present revision the reader may still give way, in what it does before its next read: freeing the state that it has
+    /// looked at takes longer than reading did, where many keys were written meanwhile. No limit if the watchers have caught up.
+    pub fn gives_way_until(&self) -> i64 {
+        self.gives_way_until
+    }
 }
 
 impl HistoryJob {
@@ -69,8 +78,9 @@ impl HistoryJob {
         let (revision, compact_revision) = (history.revision(), history.compact_revision());
         let from = self.from.max(compact_revision);
         let (reached, lead) = (Cell::new(from), if self.alike { LEAD } else { LEAD_OF_CROWDS });
+        let until = |reached: i64| revision.saturating_add((reached - from) / lead + HEAD_START);
         let pace: Pace<'_> = &|bytes| {
-            if present() - revision <= (reached.get() - from) / lead + HEAD_START {
+            if present() <= until(reached.get()) {
                 pace(bytes);
             }
         };
@@ -94,8 +104,9 @@ impl HistoryJob {
             false => revision,
         };
         let (changes, seen) = (Change::all_of(&for_others, pace), seen.finish());
+        let gives_way_until = if covered < revision { until(covered) } else { i64::MAX };
         let HistoryJob { watchers, sight, .. } = self;
-        Ok(HistoryResult { watchers, changes, seen, sight, covered, revision, compact_revision })
+        Ok(HistoryResult { watchers, changes, seen, sight, covered, revision, compact_revision, gives_way_until })
     }
 }
 

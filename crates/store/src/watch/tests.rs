@@ -184,6 +184,21 @@ fn a_read_of_the_past_gives_way_only_while_it_gains_on_the_present() {
     }
 }
 
+#[test]
+fn what_follows_a_read_of_the_past_gives_way_as_long_as_the_read_might_have() {
+    // A read of this past takes seven revisions.
+    for (behind, gained) in [(7, None), (8, Some(11))] {
+        let mut past = Past::default();
+        (0..behind).for_each(|_| drop(past.put("a")));
+        let (mut h, mut out) = (hub(past.revision()), Vec::new());
+        let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))) };
+        h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
+        let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("it is behind") };
+        let expected = gained.map_or(i64::MAX, |gained| past.revision() + gained);
+        assert_eq!(job.run(&past).unwrap().gives_way_until(), expected, "{behind} behind");
+    }
+}
+
 /// Carries out history reads until nothing is asked for.
 fn run(h: &mut Hub, past: &Past, mut out: Vec<Effect>) -> Vec<pb::WatchResponse> {
     let mut all = Vec::new();
