@@ -41,11 +41,20 @@ impl<'a> Fields<'a> {
 
     #[inline(always)]
     fn varint(&mut self) -> Option<u64> {
-        // All tags, and most lengths.
-        if let [byte @ ..0x80, rest @ ..] = self.rest {
-            self.rest = rest;
-            return Some(u64::from(*byte));
-        }
+        // All tags, most lengths, and the first two million revisions.
+        let bits = |byte: &u8, place: u32| u64::from(byte & 0x7f) << (7 * place);
+        let (value, rest) = match self.rest {
+            [a @ ..0x80, rest @ ..] => (bits(a, 0), rest),
+            [a, b @ ..0x80, rest @ ..] => (bits(a, 0) | bits(b, 1), rest),
+            [a, b, c @ ..0x80, rest @ ..] => (bits(a, 0) | bits(b, 1) | bits(c, 2), rest),
+            _ => return self.long_varint(),
+        };
+        self.rest = rest;
+        Some(value)
+    }
+
+    #[inline(always)]
+    fn long_varint(&mut self) -> Option<u64> {
         let mut value = 0;
         for (i, byte) in self.rest.iter().enumerate().take(10) {
             value |= u64::from(byte & 0x7f) << (7 * i);
@@ -68,15 +77,24 @@ impl<'a> Fields<'a> {
         let tag = self.varint()?;
         let value = match tag & 7 {
             0 => Value::Number(self.varint()?),
-            1 => self.take(8).map(|_| Value::Other)?,
             2 => {
                 let len = usize::try_from(self.varint()?).ok()?;
                 Value::Bytes(self.take(len)?)
             }
-            5 => self.take(4).map(|_| Value::Other)?,
-            _ => return None,
+            kind => self.take(fixed_len(kind)?).map(|_| Value::Other)?,
         };
         Some((u32::try_from(tag >> 3).ok()?, value))
+    }
+}
+
+/// Bytes of a value of one of the kinds that etcd's messages do not have. Apart, or every field would go through a table of jumps.
+#[cold]
+#[inline(never)]
+fn fixed_len(kind: u64) -> Option<usize> {
+    match kind {
+        1 => Some(8),
+        5 => Some(4),
+        _ => None,
     }
 }
 
@@ -103,6 +121,17 @@ pub fn whole_fields(beginning: &[u8]) -> usize {
         whole = beginning.len() - fields.rest.len();
     }
     whole
+}
+
+/// Bytes of the field that `beginning` begins with; `None` where that cannot be told yet, or it is malformed.
+pub fn field_len(beginning: &[u8]) -> Option<usize> {
+    let mut fields = Fields::of(beginning);
+    let value = match fields.varint()? & 7 {
+        0 => fields.varint().map(|_| 0)?,
+        2 => usize::try_from(fields.varint()?).ok()?,
+        kind => fixed_len(kind)?,
+    };
+    value.checked_add(beginning.len() - fields.rest.len())
 }
 
 /// The revision in the header of any etcd answer (field 1). `None`: malformed, or no header.
@@ -170,6 +199,7 @@ pub struct Pair<'a> {
     pub value: &'a [u8],
 }
 
+#[inline(always)]
 fn pair(kv: &[u8]) -> Option<Pair<'_>> {
     let mut pair = Pair::default();
     for field in Fields::of(kv) {
@@ -213,6 +243,7 @@ pub fn watch<'a>(answer: &'a [u8], mut event: impl FnMut(&Watch<'a>, Pair<'a>)) 
     Some(seen)
 }
 
+#[inline(always)]
 fn event_pair(event: &[u8]) -> Option<Pair<'_>> {
     let mut found = Pair::default();
     for field in Fields::of(event) {
@@ -347,6 +378,14 @@ mod tests {
         let seen = txn(&bytes).unwrap_or_default();
         assert_eq!((seen.revision, seen.succeeded, seen.answers), (8, true, 2));
         assert_eq!(seen.range.and_then(range).map(|range| range.count), Some(5));
+    }
+
+    #[test]
+    fn numbers_of_every_width_are_read() {
+        for number in (0..63).flat_map(|bits| [1 << bits, (1 << bits) - 1]).chain([-1]) {
+            let answer = pb::PutResponse { header: header(number), prev_kv: None };
+            assert_eq!(revision(&answer.encode_to_vec()), Some(number));
+        }
     }
 
     #[test]

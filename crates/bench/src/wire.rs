@@ -3,6 +3,7 @@
 //! A [`Line`] and all its calls stay on the thread that opened it; workers have them through [`crate::conn::Conn`]. Windows are so large that a server is never slowed
 //! down by them. An answer counts only when its `grpc-status` is 0 and it carried what the call promises.
 
+use crate::skim;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
@@ -10,10 +11,13 @@ use http::{HeaderMap, Method, Request, StatusCode, Uri, Version};
 use prost::Message;
 use std::fmt;
 use std::future::poll_fn;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 /// Bytes a server may send ahead of our reading: per stream, the most that grpc-go's clients allow, and per connection.
@@ -21,6 +25,8 @@ const STREAM_WINDOW: u32 = 16 << 20;
 const CONNECTION_WINDOW: u32 = 1 << 30;
 /// Largest frame taken.
 const FRAME_MAX: u32 = 1 << 20;
+/// Bytes that a connection reads before its calls have their turn: far less than a processor's second cache.
+const TURN: usize = 128 << 10;
 /// Streams opened before the server has said how many it takes.
 const STREAMS_AT_FIRST: usize = 1 << 20;
 /// Bytes before each gRPC message: a flag and the length.
@@ -283,16 +289,64 @@ where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
     // As grpc-go's clients: calls that begin together leave together.
-    let (stream, cork) = tls::cork(stream);
+    let (stream, cork) = tls::cork(InTurns { stream, read: 0 });
     let (send, mut connection) = builder().handshake(stream).await?;
     let mut pings = connection.ping_pong().expect("it is asked for once");
     tokio::task::spawn_local(async move {
         // Every call on it learns why it ended.
-        let _ = cork.around(async { connection.await.map_err(std::io::Error::other) }).await;
+        let _ = cork.around(async { connection.await.map_err(io::Error::other) }).await;
     });
     // The kernel takes connections for a server that only boots; calls there would wait until it is done.
     pings.ping(h2::Ping::opaque()).await?;
     Ok(send)
+}
+
+/// A stream whose reader pauses after [`TURN`] bytes. h2 reads all there is, megabytes where a server sends fast: into memory that
+/// is in no cache, and out of it again before a call looks.
+struct InTurns<S> {
+    stream: S,
+    /// Bytes since the last pause.
+    read: usize,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for InTurns<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.read >= TURN {
+            self.read = 0;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let before = buf.filled().len();
+        let outcome = Pin::new(&mut self.stream).poll_read(cx, buf);
+        self.read = if outcome.is_ready() { self.read + buf.filled().len() - before } else { 0 };
+        outcome
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for InTurns<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
 }
 
 fn builder() -> h2::client::Builder {
@@ -379,12 +433,17 @@ pub enum Receiver {
 impl Receiver {
     /// The next message; `None` where the call ended well.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
+        self.messages().await?.next().await
+    }
+
+    /// The messages, when the answer's headers have come.
+    pub async fn messages(&mut self) -> Result<&mut Messages, Failure> {
         if let Receiver::Waiting(response) = self {
             *self = Receiver::Open(Messages::of(open(response).await?));
         }
         match self {
-            Receiver::Open(messages) => messages.next().await,
-            Receiver::Waiting(_) => Ok(None),
+            Receiver::Open(messages) => Ok(messages),
+            Receiver::Waiting(_) => unreachable!("it was just opened"),
         }
     }
 }
@@ -407,24 +466,14 @@ pub async fn single_in_parts(
     mut each: impl FnMut(&[u8]) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut messages = Messages::of(open(response).await?);
-    let (mut promised, mut taken) = (None, 0);
-    while let Some(chunk) = messages.next_chunk().await? {
-        let partial = &mut messages.partial;
-        partial.extend_from_slice(&chunk);
-        if promised.is_none() {
-            let Some(len) = message_len(partial)? else { continue };
-            promised = Some(len);
-            partial.advance(PREFIX);
-        }
-        let whole = crate::skim::whole_fields(partial);
-        each(&partial[..whole])?;
-        partial.advance(whole);
-        taken += whole;
+    let mut whole = 0;
+    while let Some(part) = messages.next_part().await? {
+        each(&part.fields)?;
+        whole += u64::from(part.is_last);
     }
-    messages.end().await?;
-    match promised == Some(taken) {
-        true => Ok(()),
-        false => Err(Failure::Wrong("not one whole message".to_owned())),
+    match whole {
+        1 => Ok(()),
+        _ => Err(Failure::Wrong("not one whole message".to_owned())),
     }
 }
 
@@ -442,43 +491,128 @@ async fn open(
     Ok(response.into_body())
 }
 
-/// Takes the messages out of the DATA frames, which cut them anywhere.
+/// The messages of an answer.
 #[derive(Debug)]
 pub struct Messages {
     body: RecvStream,
-    /// The chunk that is being read; most messages lie in one and are not copied.
-    chunk: Bytes,
-    /// A message that came in several chunks, so far.
-    partial: BytesMut,
+    deframer: Deframer,
+}
+
+/// Some whole fields of a message.
+#[derive(Debug)]
+pub struct Part {
+    pub fields: Bytes,
+    /// The message ends with them.
+    pub is_last: bool,
 }
 
 impl Messages {
     fn of(body: RecvStream) -> Messages {
-        Messages { body, chunk: Bytes::new(), partial: BytesMut::new() }
+        Messages { body, deframer: Deframer::default() }
     }
 
     /// The next message; `None` where the call ended with status 0.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
+        self.next_by(Deframer::message).await
+    }
+
+    /// The same in parts, as they come: a long message is neither kept nor copied.
+    pub async fn next_part(&mut self) -> Result<Option<Part>, Failure> {
+        self.next_by(Deframer::part).await
+    }
+
+    async fn next_by<T>(
+        &mut self,
+        take: impl Fn(&mut Deframer) -> Result<Option<T>, Failure>,
+    ) -> Result<Option<T>, Failure> {
         loop {
-            if let Some(message) = self.buffered()? {
-                return Ok(Some(message));
+            if let Some(taken) = take(&mut self.deframer)? {
+                return Ok(Some(taken));
             }
-            let Some(chunk) = self.next_chunk().await? else {
+            let Some(chunk) = self.body.data().await.transpose()? else {
                 return self.end().await.map(|()| None);
             };
-            self.chunk = chunk;
+            self.body.flow_control().release_capacity(chunk.len())?;
+            self.deframer.chunk = chunk;
         }
     }
 
-    /// The next bytes of the body; the server may send as many more.
-    async fn next_chunk(&mut self) -> Result<Option<Bytes>, Failure> {
-        let Some(chunk) = self.body.data().await.transpose()? else { return Ok(None) };
-        self.body.flow_control().release_capacity(chunk.len())?;
-        Ok(Some(chunk))
+    async fn end(&mut self) -> Result<(), Failure> {
+        if self.deframer.is_in_a_message() {
+            return Err(Failure::Wrong("a message was cut".to_owned()));
+        }
+        match self.body.trailers().await? {
+            Some(trailers) => status(&trailers),
+            None => Err(Failure::Wrong("no grpc-status".to_owned())),
+        }
+    }
+}
+
+/// Takes the messages out of the DATA frames, which cut them anywhere.
+#[derive(Debug, Default)]
+struct Deframer {
+    /// The chunk that is being read; most messages lie in one and are not copied.
+    chunk: Bytes,
+    /// A message, or a field of one that is taken in parts, which came in several chunks, so far.
+    partial: BytesMut,
+    /// Bytes of a message that is taken in parts which have not been taken.
+    left: usize,
+}
+
+impl Deframer {
+    fn is_in_a_message(&self) -> bool {
+        self.left > 0 || !self.partial.is_empty()
+    }
+
+    /// Whole fields out of what has come; otherwise all of that is in `partial` afterwards.
+    fn part(&mut self) -> Result<Option<Part>, Failure> {
+        if self.left == 0 {
+            let Some(len) = self.prefix()? else { return Ok(None) };
+            self.left = len;
+        }
+        Ok(self.whole_fields().or_else(|| self.cut_field()).map(|fields| {
+            self.left -= fields.len();
+            Part { fields, is_last: self.left == 0 }
+        }))
+    }
+
+    /// Takes the bytes before a message; its length.
+    fn prefix(&mut self) -> Result<Option<usize>, Failure> {
+        if self.partial.is_empty()
+            && let Some(len) = message_len(&self.chunk)?
+        {
+            self.chunk.advance(PREFIX);
+            return Ok(Some(len));
+        }
+        self.gather(PREFIX);
+        Ok(message_len(&self.partial)?.inspect(|_| self.partial.clear()))
+    }
+
+    /// The message's fields that lie wholly in the chunk, unless one has begun before it.
+    fn whole_fields(&mut self) -> Option<Bytes> {
+        if !self.partial.is_empty() {
+            return None;
+        }
+        let len = if self.left <= self.chunk.len() { self.left } else { skim::whole_fields(&self.chunk) };
+        (len > 0 || self.left == 0).then(|| self.chunk.split_to(len))
+    }
+
+    /// A field that goes on in a later chunk, when all of it is there. One that is malformed lasts as long as its message.
+    fn cut_field(&mut self) -> Option<Bytes> {
+        loop {
+            let wanted = skim::field_len(&self.partial).unwrap_or(self.partial.len() + 1).min(self.left);
+            if self.partial.len() == wanted {
+                return Some(self.partial.split().freeze());
+            }
+            if self.chunk.is_empty() {
+                return None;
+            }
+            self.gather(wanted);
+        }
     }
 
     /// A whole message out of what has come; otherwise all of that is in `partial` afterwards.
-    fn buffered(&mut self) -> Result<Option<Bytes>, Failure> {
+    fn message(&mut self) -> Result<Option<Bytes>, Failure> {
         if self.partial.is_empty()
             && let Some(len) = message_len(&self.chunk)?.filter(|len| self.chunk.len() >= PREFIX + len)
         {
@@ -505,16 +639,6 @@ impl Messages {
             self.partial.reserve(wanted - self.partial.len());
         }
         self.partial.extend_from_slice(&self.chunk.split_to(missing));
-    }
-
-    async fn end(&mut self) -> Result<(), Failure> {
-        if !self.partial.is_empty() {
-            return Err(Failure::Wrong("a message was cut".to_owned()));
-        }
-        match self.body.trailers().await? {
-            Some(trailers) => status(&trailers),
-            None => Err(Failure::Wrong("no grpc-status".to_owned())),
-        }
     }
 }
 
@@ -578,6 +702,44 @@ mod tests {
     fn requests_stand_in_the_order_of_the_calls() {
         for (place, rpc) in Rpc::ALL.iter().enumerate() {
             assert_eq!(*rpc as usize, place);
+        }
+    }
+
+    /// The messages that the parts of these chunks make; every part must be whole fields.
+    fn from_parts<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> (Vec<Vec<u8>>, bool) {
+        let (mut deframer, mut messages, mut message) = (Deframer::default(), Vec::new(), Vec::new());
+        for chunk in chunks {
+            deframer.chunk = Bytes::copy_from_slice(chunk);
+            while let Some(part) = deframer.part().unwrap() {
+                assert!(part.is_last || skim::whole_fields(&part.fields) == part.fields.len());
+                message.extend_from_slice(&part.fields);
+                if part.is_last {
+                    messages.push(std::mem::take(&mut message));
+                }
+            }
+            assert!(deframer.chunk.is_empty());
+        }
+        (messages, deframer.is_in_a_message())
+    }
+
+    #[test]
+    fn parts_are_whole_fields_and_make_the_messages_wherever_frames_cut_them() {
+        let put = api::pb::etcdserverpb::PutRequest {
+            key: "k".into(),
+            value: vec![7; 200].into(),
+            lease: 1 << 40,
+            prev_kv: true,
+            ..Default::default()
+        };
+        let (of_no_kind, longer_than_its_message) = (vec![0x08, 1, 0x0f, 1, 2], vec![0x0a, 100, 1]);
+        let messages = [put.encode_to_vec(), vec![], of_no_kind, longer_than_its_message, put.encode_to_vec()];
+        let framed = |message: &Vec<u8>| [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
+        let body: Vec<u8> = messages.iter().flat_map(framed).collect();
+        for len in 1..=body.len() {
+            assert_eq!(from_parts(body.chunks(len)), (messages.to_vec(), false), "chunks of {len}");
+        }
+        for len in 1..framed(&messages[0]).len() {
+            assert_eq!(from_parts([&body[..len]].into_iter()), (vec![], true), "cut at {len}");
         }
     }
 

@@ -167,6 +167,15 @@ struct Watcher {
     seen: u64,
 }
 
+/// A response whose end has not come yet.
+#[derive(Debug, Default)]
+struct Response {
+    /// 0 until that field has come: the ids that are asked for begin at 1.
+    watch_id: i64,
+    /// From when the time of each of its events counts.
+    origins: Vec<Option<Instant>>,
+}
+
 type Watchers = Rc<RefCell<Vec<Watcher>>>;
 
 /// Runs the plan to its end.
@@ -464,16 +473,27 @@ impl Listener {
 
     /// Reads events; why no more come.
     async fn read_stream(&self, mut call: Duplex, watchers: &Watchers) -> Failure {
-        loop {
-            let answer = match call.receiver.next().await {
-                Ok(Some(answer)) => answer,
-                Ok(None) => return Failure::Wrong("the watch stream ended".to_owned()),
-                Err(failure) => return failure,
+        let messages = match call.receiver.messages().await {
+            Ok(messages) => messages,
+            Err(failure) => return failure,
+        };
+        let mut response = Response::default();
+        let ended = loop {
+            let part = match messages.next_part().await {
+                Ok(Some(part)) => part,
+                Ok(None) => break Failure::Wrong("the watch stream ended".to_owned()),
+                Err(failure) => break failure,
             };
-            if let Err(failure) = self.read(&answer, &mut watchers.borrow_mut()) {
+            if let Err(failure) = self.read(&part.fields, &mut response, &mut watchers.borrow_mut()) {
                 self.fail(failure.to_string());
             }
-        }
+            if part.is_last {
+                self.deliver(&mut response);
+            }
+        };
+        // The watchers are behind these events, and go on from there.
+        self.deliver(&mut response);
+        ended
     }
 
     /// A new stream with the same watchers, each behind its last event.
@@ -501,28 +521,43 @@ impl Listener {
         self.events.borrow_mut().fail(text);
     }
 
-    fn read(&self, answer: &[u8], watchers: &mut [Watcher]) -> Result<(), Failure> {
-        let now = Instant::now();
+    /// Checks the next fields of a response.
+    fn read(&self, fields: &[u8], response: &mut Response, watchers: &mut [Watcher]) -> Result<(), Failure> {
         let mut checked = Ok(());
-        let seen = skim::watch(answer, |seen, pair| {
-            let place = usize::try_from(seen.watch_id - 1).ok();
-            let event = match place.and_then(|place| watchers.get_mut(place)) {
-                Some(watcher) => self.event(watcher, &pair, now),
+        let seen = skim::watch(fields, |seen, pair| {
+            let place = usize::try_from(seen.watch_id.max(response.watch_id) - 1).ok();
+            let sent = match place.and_then(|place| watchers.get_mut(place)) {
+                Some(watcher) => self.event(watcher, &pair),
                 None => Err(Failure::Wrong("an event of no watcher".to_owned())),
             };
-            if event.is_err() {
-                checked = event;
+            match sent {
+                Ok(from) => response.origins.push(from),
+                Err(failure) => checked = Err(failure),
             }
         });
         let seen = seen.ok_or_else(malformed)?;
+        response.watch_id = seen.watch_id.max(response.watch_id);
         if seen.canceled {
             return Err(Failure::Wrong(format!("canceled: {}", String::from_utf8_lossy(seen.cancel_reason))));
         }
-        self.last_event.set(Some(now));
         checked
     }
 
-    fn event(&self, watcher: &mut Watcher, pair: &skim::Pair<'_>, now: Instant) -> Result<(), Failure> {
+    /// A response has ended: only now would a client see its events.
+    fn deliver(&self, response: &mut Response) {
+        response.watch_id = 0;
+        if response.origins.is_empty() {
+            return;
+        }
+        let (now, mut events) = (Instant::now(), self.events.borrow_mut());
+        for from in response.origins.drain(..) {
+            events.add(from.map_or(Duration::ZERO, |from| now.saturating_duration_since(from)));
+        }
+        self.last_event.set(Some(now));
+    }
+
+    /// Checks an event; from when its time counts, if that has been.
+    fn event(&self, watcher: &mut Watcher, pair: &skim::Pair<'_>) -> Result<Option<Instant>, Failure> {
         if pair.key != self.board.keys[watcher.key] {
             return Err(Failure::Wrong("an event of another key".to_owned()));
         }
@@ -534,12 +569,10 @@ impl Listener {
         let number = pair.value.first_chunk::<NUMBER>().map(|bytes| u64::from_le_bytes(*bytes));
         let sent = number.and_then(|number| self.sent(number, watcher.key));
         let sent = sent.ok_or_else(|| Failure::Wrong("an event of no put".to_owned()))?;
-        let from = match self.origin {
-            Origin::Sent => sent.from,
-            Origin::Answered => sent.answered.unwrap_or(now),
-        };
-        self.events.borrow_mut().add(now.saturating_duration_since(from));
-        Ok(())
+        Ok(match self.origin {
+            Origin::Sent => Some(sent.from),
+            Origin::Answered => sent.answered,
+        })
     }
 
     /// The put of an event. The ledger is asked seldom: the next put waits for its lock, and this thread may be a long time away.
