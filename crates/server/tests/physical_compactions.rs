@@ -19,6 +19,7 @@ struct World {
 
 const BATCH: usize = 10;
 const PAUSE_MS: u64 = 20_000;
+const CHECKPOINT_BYTES: usize = 100_000;
 
 fn boot(disk: SharedDisk) -> BootConfig {
     let member = Config {
@@ -43,7 +44,7 @@ fn boot(disk: SharedDisk) -> BootConfig {
         strict_reconfig_check: true,
         lease_checkpoint_ms: None,
         choices: Choices::default(),
-        checkpoint_bytes: usize::MAX,
+        checkpoint_bytes: CHECKPOINT_BYTES,
         checkpoint_ms: 5000,
         unwritten_bytes: usize::MAX,
     };
@@ -171,4 +172,24 @@ fn the_index_is_gone_through_at_once_at_rest_and_a_step_a_millisecond_beside_wri
     world.pass(1);
     (0..3).for_each(|_| world.pass(0));
     assert_eq!(world.jobs.len(), 1, "five steps, and then the records");
+}
+
+#[test]
+fn a_sweep_is_at_leisure_unless_much_was_written_during_the_one_before() {
+    let put =
+        |bytes| Request::Put(pb::PutRequest { key: "k".into(), value: vec![0; bytes].into(), ..Default::default() });
+    for (written, at_leisure) in [(5 * CHECKPOINT_BYTES, true), (7 * CHECKPOINT_BYTES, false)] {
+        let mut world = with_history();
+        world.ask("compaction", compaction(12));
+        world.pass(1);
+        assert!(world.jobs[0].is_at_leisure());
+        world.ask("put", put(written));
+        world.pass(PAUSE_MS);
+        world.finish_job();
+        assert_eq!(world.jobs[0].is_at_leisure(), at_leisure, "{written} bytes");
+        world.finish_job();
+        assert!(!world.member.is_compacting());
+        world.ask("put", put(CHECKPOINT_BYTES));
+        assert!(!world.jobs[0].is_at_leisure(), "it has nothing to sweep");
+    }
 }

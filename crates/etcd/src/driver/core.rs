@@ -31,6 +31,9 @@ const BATCH_MAX: usize = 4096;
 const BEHIND: usize = 16 << 20;
 /// The same of a defragmentation, which keeps checkpoints waiting: at 512 MiB writes are refused.
 const DEFRAGMENTS_BEHIND: usize = 128 << 20;
+/// What a compaction's sweep counts against the share of long work, where it has time. With the whole share, on one busy processor,
+/// the p99 of puts was a fifth above that of the calm.
+const LEISURE_WEIGHT: u32 = 2;
 /// How long a member that was removed still runs.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
 
@@ -432,6 +435,9 @@ pub fn checkpointer(
     let courtesy = Courtesy::new(shared.clone());
     for job in jobs {
         courtesy.begin();
+        if job.is_at_leisure() {
+            courtesy.weigh(LEISURE_WEIGHT);
+        }
         let (begun, commit, kind) = (Instant::now(), job.is_commit(), job.kind());
         let syncs = metrics::COMMIT_WRITE.sum();
         metrics::DEFRAG_INFLIGHT.set(i64::from(kind == JobKind::Defragment));

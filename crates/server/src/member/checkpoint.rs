@@ -91,6 +91,7 @@ pub struct CheckpointJob {
     defragment: Option<store::Defragment>,
     install: Option<Install>,
     purge: Option<Purge>,
+    at_leisure: bool,
 }
 
 /// Which `.snap` files are too many; see [`Snapshotter::purge`]. Deleting waits for the file system, and the core for nobody.
@@ -147,6 +148,7 @@ impl CheckpointJob {
             defragment: None,
             install: None,
             purge: None,
+            at_leisure: false,
         }
     }
 
@@ -166,6 +168,11 @@ impl CheckpointJob {
     /// Whether it writes changes to the page store.
     pub fn is_commit(&self) -> bool {
         self.checkpoint.is_some()
+    }
+
+    /// Whether it sweeps for a compaction and may take twice as long for each record: it was given half as many.
+    pub fn is_at_leisure(&self) -> bool {
+        self.at_leisure
     }
 
     /// Writes the frozen changes, the `.snap` if one is due, and the compacted file if one was asked for, at the pace of
@@ -248,7 +255,8 @@ impl<T> Member<T> {
         let index = self.applied.index();
         let behind = index.saturating_sub(c.snapshot_index);
         let snapshot_due = index > c.snapshot_index && (c.force_snapshot || behind > self.config.snapshot_count);
-        let sweep = self.begin_sweep();
+        let at_leisure = self.sweeps_at_leisure() && self.checkpointing.defragments.is_empty();
+        let sweep = self.begin_sweep(at_leisure);
         let checkpoint = self.store.freeze_and_sweep(sweep);
         let defragment = match self.checkpointing.defragments.is_empty() {
             true => None,
@@ -272,6 +280,7 @@ impl<T> Member<T> {
             defragment,
             install: None,
             purge,
+            at_leisure: at_leisure && sweep.is_some(),
         });
     }
 

@@ -4,6 +4,9 @@
 //! of which takes the batches that `--compaction-batch-limit` and `--compaction-sleep-interval` have allowed since the one before began.
 //! A commit for each batch would be 200 syncs a second beside the log's: so the pauses double, up to a third of a second, and a
 //! compaction ends up to that much later for it.
+//!
+//! While few changes wait, a sweep is at leisure: it goes half as far, and its thread may take as long for that. Calls feel it less.
+//! Where many wait it must outrun them, or history would grow from one compaction to the next.
 
 use super::Member;
 use crate::Response;
@@ -18,6 +21,10 @@ const INDEX_STEPS_MAX: u64 = 16;
 const PAUSE_MAX_MS: u64 = 320;
 /// Batches of one sweep, however long it had to wait: other changes wait for its end in memory.
 const BATCHES_MAX: u64 = 128;
+/// The same of one that is at leisure, which it is …
+const BATCHES_AT_LEISURE_MAX: u64 = BATCHES_MAX / 2;
+/// … while fewer changes wait than so many [`super::Config::checkpoint_bytes`].
+const LEISURE_BELOW: usize = 6;
 /// Bytes of records that a sweep looks at, in [`super::Config::checkpoint_bytes`]: it may have to write nearly all anew, and does
 /// that in memory.
 const CHECKPOINTS_WORTH: usize = 16;
@@ -67,16 +74,18 @@ impl Pace {
     }
 
     /// A checkpoint begins; the records that it may look at, if any.
-    fn begin(&mut self, now_ms: u64) -> Option<usize> {
+    fn begin(&mut self, now_ms: u64, at_leisure: bool) -> Option<usize> {
         let pauses = now_ms.checked_sub(self.allowed_ms)? / self.sleep_ms;
         self.taken_ms = self.allowed_ms + pauses * self.sleep_ms;
-        let batches = if self.goes_far { BATCHES_MAX } else { BATCHES_MAX.min(1 + pauses) };
+        let most = if at_leisure { BATCHES_AT_LEISURE_MAX } else { BATCHES_MAX };
+        let batches = if self.goes_far { BATCHES_MAX } else { most.min(1 + pauses) };
         Some(self.batch.saturating_mul(batches as usize))
     }
 
     /// It looked at so many.
     fn end(&mut self, records: usize) {
-        let batches = BATCHES_MAX.min(2 * records.div_ceil(self.batch) as u64);
+        // No longer than any sweep can make up for.
+        let batches = BATCHES_AT_LEISURE_MAX.min(2 * records.div_ceil(self.batch) as u64);
         let pause_ms = self.sleep_ms.saturating_mul(batches).min(PAUSE_MAX_MS);
         self.allowed_ms = self.taken_ms.saturating_add(self.sleep_ms);
         self.due_ms = self.allowed_ms.max(self.taken_ms + pause_ms);
@@ -145,10 +154,16 @@ impl<T> Member<T> {
         self.store.compaction_phase() == Some(Phase::Records) && self.compaction_due_ms() <= self.now_ms
     }
 
+    /// Whether a checkpoint that begins now has records to sweep, and time for it.
+    pub(super) fn sweeps_at_leisure(&self) -> bool {
+        self.store.compaction_phase() == Some(Phase::Records)
+            && self.store.overlay_bytes() < self.config.checkpoint_bytes.saturating_mul(LEISURE_BELOW)
+    }
+
     /// How far a checkpoint that begins now may go with a compaction.
-    pub(super) fn begin_sweep(&mut self) -> Option<SweepLimit> {
+    pub(super) fn begin_sweep(&mut self, at_leisure: bool) -> Option<SweepLimit> {
         let bytes = self.config.checkpoint_bytes.saturating_mul(CHECKPOINTS_WORTH);
-        self.compaction.pace.begin(self.now_ms).map(|records| SweepLimit { records, bytes })
+        self.compaction.pace.begin(self.now_ms, at_leisure).map(|records| SweepLimit { records, bytes })
     }
 
     /// A sweep is durable; the revision of its compaction, if that is finished.
@@ -177,11 +192,11 @@ mod tests {
     use super::Pace;
 
     /// When each of the first sweeps begins, and its records, if each takes so long.
-    fn sweeps<const N: usize>(mut pace: Pace, takes_ms: u64) -> [(u64, usize); N] {
+    fn sweeps<const N: usize>(mut pace: Pace, takes_ms: u64, at_leisure: bool) -> [(u64, usize); N] {
         let mut now_ms = 0;
         [(); N].map(|()| {
             let begun_ms = now_ms.max(pace.due_ms);
-            let records = pace.begin(begun_ms).unwrap();
+            let records = pace.begin(begun_ms, at_leisure).unwrap();
             pace.end(records);
             now_ms = begun_ms + takes_ms;
             (begun_ms, records)
@@ -191,10 +206,10 @@ mod tests {
     #[test]
     fn sweeps_keep_the_operators_pace_in_ever_fewer_commits() {
         let doubling = [(0, 1000), (20, 2000), (60, 4000), (140, 8000), (300, 16_000), (620, 32_000), (940, 32_000)];
-        assert_eq!(sweeps(Pace::new(1000, 10), 1), doubling);
-        assert_eq!(sweeps(Pace::new(8, 5000), 1), [(0, 8), (5000, 8), (10_000, 8)]);
+        assert_eq!(sweeps(Pace::new(1000, 10), 1, true), doubling);
+        assert_eq!(sweeps(Pace::new(8, 5000), 1, true), [(0, 8), (5000, 8), (10_000, 8)]);
         for sleep_ms in [1, 2, 7, 200, 319] {
-            let all = sweeps::<100>(Pace::new(1, sleep_ms), 1);
+            let all = sweeps::<100>(Pace::new(1, sleep_ms), 1, true);
             let records: usize = all.iter().map(|(_, records)| records).sum();
             assert_eq!(records as u64, 1 + all[99].0 / sleep_ms, "a pause of {sleep_ms} ms");
         }
@@ -202,16 +217,24 @@ mod tests {
 
     #[test]
     fn slow_checkpoints_make_up_for_it_within_a_limit() {
-        assert_eq!(sweeps(Pace::new(1000, 10), 500), [(0, 1000), (500, 50_000), (1000, 50_000)]);
-        assert_eq!(sweeps(Pace::new(1000, 10), 9000), [(0, 1000), (9000, 128_000)]);
+        assert_eq!(sweeps(Pace::new(1000, 10), 500, false), [(0, 1000), (500, 50_000), (1000, 50_000)]);
+        assert_eq!(sweeps(Pace::new(1000, 10), 9000, false), [(0, 1000), (9000, 128_000)]);
+    }
+
+    #[test]
+    fn a_late_sweep_at_leisure_goes_half_as_far_unless_room_depends_on_it() {
+        let mut pace = Pace::new(1000, 10);
+        assert_eq!([310, 9000].map(|now_ms| pace.begin(now_ms, true)), [Some(32_000), Some(64_000)]);
+        pace.goes_far = true;
+        assert_eq!(pace.begin(9000, true), Some(128_000));
     }
 
     #[test]
     fn a_checkpoint_within_a_pause_does_not_sweep() {
         let mut pace = Pace::new(1000, 10);
         pace.start(100);
-        pace.begin(100);
+        pace.begin(100, false);
         pace.end(1000);
-        assert_eq!([109, 110].map(|now_ms| pace.begin(now_ms)), [None, Some(1000)]);
+        assert_eq!([109, 110].map(|now_ms| pace.begin(now_ms, false)), [None, Some(1000)]);
     }
 }
