@@ -34,17 +34,18 @@ const LATE_USUAL: Duration = Duration::from_micros(200);
 const STANDING: Duration = Duration::from_millis(50);
 /// A pause counts as late by so much at most: a stall says nothing of the thread's load, and no more than 2 ms are sent in one go.
 const LATE_MAX: Duration = Duration::from_millis(8);
-/// Naps that go on without a call, after as many with one: 25 ms on one processor. A steady stream of calls has gaps where its clients
+/// Naps that go on without a call, after as many with one: 50 ms on one processor. A steady stream of calls has gaps where its clients
 /// stall, or all wait for one sync; what comes after those is late already.
 const NAPS_AHEAD_MAX: u32 = 64;
-/// From one small piece to the next on one processor, which leaves some 35 MB a second; the first is sent meanwhile.
-const NAP: Duration = Duration::from_micros(400);
+/// From one small piece to the next on one processor, which leaves some 18 MB a second; the first is sent meanwhile. With half of it
+/// the p99 of puts was a quarter above that of the calm.
+const NAP: Duration = Duration::from_micros(800);
 /// A shorter one would be over before the piece is sent.
 const NAP_MIN: Duration = Duration::from_micros(50);
 /// What a nap leaves has so many parts. Where more are claimed it is so much shorter: then they are what the thread is there for.
 const PARTS: u32 = 32;
 /// A stream has to keep up with the writes; a single answer, which claims one part, only to arrive within its deadline.
-const PARTS_OF_A_STREAM: u32 = PARTS / 2;
+const PARTS_OF_A_STREAM: u32 = 2 * PARTS;
 
 thread_local! {
     static LINE: Arc<Line> = Arc::default();
@@ -61,7 +62,7 @@ pub(crate) fn note_call() {
 fn full_nap() -> Duration {
     static FULL: LazyLock<Duration> = LazyLock::new(|| match std::thread::available_parallelism().map(usize::from) {
         Ok(1) => NAP,
-        Ok(2) => NAP / 2,
+        Ok(2) => NAP / 4,
         _ => Duration::ZERO,
     });
     *FULL
@@ -195,12 +196,13 @@ mod tests {
             (false, 1),
             (false, 1),
             (true, 32),
-            (true, 64),
+            (true, 40),
+            (true, streams(1)),
             (true, streams(4)),
-            (true, streams(20)),
+            (true, streams(9)),
         ];
         let naps = naps.map(|(is_called, claimed)| turns.nap(is_called, claimed, NAP).as_micros());
-        assert_eq!(naps, [0, 400, 400, 0, 400, 200, 200, 0]);
+        assert_eq!(naps, [0, 800, 800, 0, 800, 640, 400, 100, 0]);
     }
 
     #[test]
