@@ -14,11 +14,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Crates that read what others wrote. Left out: `sim` and `disk` (no formats), `failpoint` (in no release), `profile` (words of the
-/// kernel's and of jemalloc's about this process), `bench`, `xtask`,
-/// `tests` (tools of this house, read by nobody else).
-const CRATES: [&str; 14] = [
+/// kernel's and of jemalloc's about this process), `xtask`, `tests` (tools of this house, read by nobody else).
+const CRATES: [&str; 15] = [
     "api", "raft", "wal", "bolt", "store", "server", "rpc", "go", "cobra", "client", "tls", "etcd", "etcdctl",
-    "etcdutl",
+    "etcdutl", "bench",
 ];
 
 const NAMES: [&str; 14] = [
@@ -98,6 +97,14 @@ const EXCEPTIONS: &[(&str, &str)] = &[
     ("etcdctl/hints/answer.rs::end_of_jwt", "the token is what the operator typed"),
     ("etcd/driver/auth/passwords.rs::verify", "the hash is made by a member, or set by root, who could do worse"),
     ("etcdctl/globals.rs::open_logging_as", "the text is the program's own; its flags are read by cobra/flags.rs"),
+    ("bench/compare/rows.rs::parse", "the name of a row, as the operator typed it"),
+    ("bench/compare/server.rs::parse", "a command that the operator wants run"),
+    ("bench/compare/server.rs::open", "hands paths on"),
+    ("bench/workloads/lock.rs::parse", "one of a few words"),
+    ("bench/workloads/stm.rs::parse", "one of a few words"),
+    ("bench/conn.rs::decode", "hands bytes on to prost"),
+    ("bench/workloads/lock.rs::until_deleted", "hands bytes on to prost"),
+    ("bench/wire/mod.rs::percent_decode", "the text of a refusal, which is only counted and shown"),
 ];
 
 #[test]

@@ -1,6 +1,7 @@
 //! The targets, by what they read. Files stand on the simulated disk, members live in simulated time, connections are in
 //! memory.
 
+mod answers;
 mod apply;
 mod chains;
 mod files;
@@ -41,6 +42,8 @@ pub static TARGETS: &[Target] = &[
     tools::MEMBER_DIRECTORY,
     tools::TOOL_FLAGS,
     tools::METRICS,
+    answers::FRAMES,
+    answers::FIELDS,
     peers::RAFT_TYPES,
     peers::MESSAGE_STREAM,
     peers::APPEND_STREAM,

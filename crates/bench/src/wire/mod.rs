@@ -3,8 +3,12 @@
 //! A [`Line`] and all its calls stay on the thread that opened it; workers have them through [`crate::conn::Conn`]. Windows are so large that a server is never slowed
 //! down by them. An answer counts only when its `grpc-status` is 0 and it carried what the call promises.
 
-use crate::skim;
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+mod deframe;
+
+pub use deframe::{Deframer, Part};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use deframe::PREFIX;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, Method, Request, StatusCode, Uri, Version};
@@ -29,8 +33,6 @@ const FRAME_MAX: u32 = 1 << 20;
 const TURN: usize = 128 << 10;
 /// Streams opened before the server has said how many it takes.
 const STREAMS_AT_FIRST: usize = 1 << 20;
-/// Bytes before each gRPC message: a flag and the length.
-const PREFIX: usize = 5;
 /// How long connecting may take where `--dial-timeout` says nothing.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -498,14 +500,6 @@ pub struct Messages {
     deframer: Deframer,
 }
 
-/// Some whole fields of a message.
-#[derive(Debug)]
-pub struct Part {
-    pub fields: Bytes,
-    /// The message ends with them.
-    pub is_last: bool,
-}
-
 impl Messages {
     fn of(body: RecvStream) -> Messages {
         Messages { body, deframer: Deframer::default() }
@@ -533,7 +527,7 @@ impl Messages {
                 return self.end().await.map(|()| None);
             };
             self.body.flow_control().release_capacity(chunk.len())?;
-            self.deframer.chunk = chunk;
+            self.deframer.feed(chunk);
         }
     }
 
@@ -546,110 +540,6 @@ impl Messages {
             None => Err(Failure::Wrong("no grpc-status".to_owned())),
         }
     }
-}
-
-/// Takes the messages out of the DATA frames, which cut them anywhere.
-#[derive(Debug, Default)]
-struct Deframer {
-    /// The chunk that is being read; most messages lie in one and are not copied.
-    chunk: Bytes,
-    /// A message, or a field of one that is taken in parts, which came in several chunks, so far.
-    partial: BytesMut,
-    /// Bytes of a message that is taken in parts which have not been taken.
-    left: usize,
-}
-
-impl Deframer {
-    fn is_in_a_message(&self) -> bool {
-        self.left > 0 || !self.partial.is_empty()
-    }
-
-    /// Whole fields out of what has come; otherwise all of that is in `partial` afterwards.
-    fn part(&mut self) -> Result<Option<Part>, Failure> {
-        if self.left == 0 {
-            let Some(len) = self.prefix()? else { return Ok(None) };
-            self.left = len;
-        }
-        Ok(self.whole_fields().or_else(|| self.cut_field()).map(|fields| {
-            self.left -= fields.len();
-            Part { fields, is_last: self.left == 0 }
-        }))
-    }
-
-    /// Takes the bytes before a message; its length.
-    fn prefix(&mut self) -> Result<Option<usize>, Failure> {
-        if self.partial.is_empty()
-            && let Some(len) = message_len(&self.chunk)?
-        {
-            self.chunk.advance(PREFIX);
-            return Ok(Some(len));
-        }
-        self.gather(PREFIX);
-        Ok(message_len(&self.partial)?.inspect(|_| self.partial.clear()))
-    }
-
-    /// The message's fields that lie wholly in the chunk, unless one has begun before it.
-    fn whole_fields(&mut self) -> Option<Bytes> {
-        if !self.partial.is_empty() {
-            return None;
-        }
-        let len = if self.left <= self.chunk.len() { self.left } else { skim::whole_fields(&self.chunk) };
-        (len > 0 || self.left == 0).then(|| self.chunk.split_to(len))
-    }
-
-    /// A field that goes on in a later chunk, when all of it is there. One that is malformed lasts as long as its message.
-    fn cut_field(&mut self) -> Option<Bytes> {
-        loop {
-            let wanted = skim::field_len(&self.partial).unwrap_or(self.partial.len() + 1).min(self.left);
-            if self.partial.len() == wanted {
-                return Some(self.partial.split().freeze());
-            }
-            if self.chunk.is_empty() {
-                return None;
-            }
-            self.gather(wanted);
-        }
-    }
-
-    /// A whole message out of what has come; otherwise all of that is in `partial` afterwards.
-    fn message(&mut self) -> Result<Option<Bytes>, Failure> {
-        if self.partial.is_empty()
-            && let Some(len) = message_len(&self.chunk)?.filter(|len| self.chunk.len() >= PREFIX + len)
-        {
-            self.chunk.advance(PREFIX);
-            return Ok(Some(self.chunk.split_to(len)));
-        }
-        self.gather(PREFIX);
-        let Some(len) = message_len(&self.partial)? else {
-            return Ok(None);
-        };
-        self.gather(PREFIX + len);
-        if self.partial.len() < PREFIX + len {
-            return Ok(None);
-        }
-        let mut message = self.partial.split().freeze();
-        message.advance(PREFIX);
-        Ok(Some(message))
-    }
-
-    /// Moves bytes from the chunk until `partial` has `wanted`.
-    fn gather(&mut self, wanted: usize) {
-        let missing = wanted.saturating_sub(self.partial.len()).min(self.chunk.len());
-        if self.partial.capacity() < wanted {
-            self.partial.reserve(wanted - self.partial.len());
-        }
-        self.partial.extend_from_slice(&self.chunk.split_to(missing));
-    }
-}
-
-fn message_len(bytes: &[u8]) -> Result<Option<usize>, Failure> {
-    let Some((&[flag, a, b, c, d], _)) = bytes.split_first_chunk::<PREFIX>() else {
-        return Ok(None);
-    };
-    if flag != 0 {
-        return Err(Failure::Wrong(format!("compressed message (flag {flag})")));
-    }
-    Ok(Some(u32::from_be_bytes([a, b, c, d]) as usize))
 }
 
 fn status(headers: &HeaderMap) -> Result<(), Failure> {
@@ -705,49 +595,9 @@ mod tests {
         }
     }
 
-    /// The messages that the parts of these chunks make; every part must be whole fields.
-    fn from_parts<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> (Vec<Vec<u8>>, bool) {
-        let (mut deframer, mut messages, mut message) = (Deframer::default(), Vec::new(), Vec::new());
-        for chunk in chunks {
-            deframer.chunk = Bytes::copy_from_slice(chunk);
-            while let Some(part) = deframer.part().unwrap() {
-                assert!(part.is_last || skim::whole_fields(&part.fields) == part.fields.len());
-                message.extend_from_slice(&part.fields);
-                if part.is_last {
-                    messages.push(std::mem::take(&mut message));
-                }
-            }
-            assert!(deframer.chunk.is_empty());
-        }
-        (messages, deframer.is_in_a_message())
-    }
-
-    #[test]
-    fn parts_are_whole_fields_and_make_the_messages_wherever_frames_cut_them() {
-        let put = api::pb::etcdserverpb::PutRequest {
-            key: "k".into(),
-            value: vec![7; 200].into(),
-            lease: 1 << 40,
-            prev_kv: true,
-            ..Default::default()
-        };
-        let (of_no_kind, longer_than_its_message) = (vec![0x08, 1, 0x0f, 1, 2], vec![0x0a, 100, 1]);
-        let messages = [put.encode_to_vec(), vec![], of_no_kind, longer_than_its_message, put.encode_to_vec()];
-        let framed = |message: &Vec<u8>| [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
-        let body: Vec<u8> = messages.iter().flat_map(framed).collect();
-        for len in 1..=body.len() {
-            assert_eq!(from_parts(body.chunks(len)), (messages.to_vec(), false), "chunks of {len}");
-        }
-        for len in 1..framed(&messages[0]).len() {
-            assert_eq!(from_parts([&body[..len]].into_iter()), (vec![], true), "cut at {len}");
-        }
-    }
-
     #[test]
     fn a_frame_is_a_flag_a_length_and_the_message() {
         let framed = frame(&api::pb::etcdserverpb::RangeRequest { key: "k".into(), ..Default::default() });
         assert_eq!(framed[..], [0, 0, 0, 0, 3, 0x0a, 1, b'k']);
-        assert_eq!(message_len(&framed), Ok(Some(3)));
-        assert_eq!(message_len(&framed[..4]), Ok(None));
     }
 }

@@ -1,0 +1,140 @@
+//! What the load tool reads of any server it is pointed at. Its checks, and so every figure, rest on these decoders.
+
+use super::{EMPTY, named};
+use crate::{Shape, Target};
+use api::pb::etcdserverpb as pb;
+use api::pb::mvccpb::{Event, KeyValue};
+use bench::skim;
+use bench::wire::{Deframer, Failure, frame};
+use bytes::Bytes;
+use prost::Message;
+
+/// One byte says how long the chunks are; the rest is the body of an answer.
+pub const FRAMES: Target = Target {
+    name: "bench-frames",
+    covers: &[
+        "bench/wire/deframe.rs::message",
+        "bench/wire/deframe.rs::part",
+        "bench/skim.rs::whole_fields",
+        "bench/skim.rs::field_len",
+    ],
+    corpus: || {
+        let body = [frame(&range()), frame(&()), frame(&watch())].concat();
+        [0, 3, 40, 255].map(|chunk| [&[chunk], &body[..]].concat()).into()
+    },
+    run: |input| {
+        let Some((chunk, body)) = input.split_first() else { return false };
+        let chunk = usize::from(*chunk) + 1;
+        let at_once = messages(body, body.len().max(1), Deframer::message);
+        assert_eq!(messages(body, chunk, Deframer::message), at_once, "where chunks end changes nothing");
+        let mut message = Vec::new();
+        let joined = |deframer: &mut Deframer| {
+            while let Some(part) = deframer.part()? {
+                message.extend_from_slice(&part.fields);
+                if part.is_last {
+                    return Ok(Some(std::mem::take(&mut message).into()));
+                }
+            }
+            Ok(None)
+        };
+        assert_eq!(messages(body, chunk, joined), at_once, "parts make the same messages");
+        named(at_once).is_some_and(|(_, is_cut)| !is_cut)
+    },
+    ..EMPTY
+};
+
+/// Any bytes are skimmed without harm; what prost makes of them, written as a server would, is skimmed as prost has read it.
+pub const FIELDS: Target = Target {
+    name: "bench-fields",
+    covers: &[
+        "bench/skim.rs::revision",
+        "bench/skim.rs::range",
+        "bench/skim.rs::watch",
+        "bench/skim.rs::txn",
+        "bench/skim.rs::keep_alive",
+    ],
+    shape: Shape::Proto(0),
+    corpus: || {
+        let read = pb::ResponseOp { response: Some(pb::response_op::Response::ResponseRange(range())) };
+        let txn = pb::TxnResponse { header: header(), succeeded: true, responses: vec![read] };
+        vec![range().encode_to_vec(), watch().encode_to_vec(), txn.encode_to_vec()]
+    },
+    run: |input| {
+        std::hint::black_box((skim::revision(input), skim::keep_alive(input)));
+        std::hint::black_box((skim::range(input), skim::watch(input, |_, _| {}), skim::txn(input)));
+        agrees(input, same_range) | agrees(input, same_watch) | agrees(input, same_txn)
+    },
+    ..EMPTY
+};
+
+/// What `take` gets of a body that comes in chunks of so many bytes, and whether that ends inside a message.
+fn messages(
+    body: &[u8],
+    chunk: usize,
+    mut take: impl FnMut(&mut Deframer) -> Result<Option<Bytes>, Failure>,
+) -> Result<(Vec<Bytes>, bool), Failure> {
+    let (mut deframer, mut messages) = (Deframer::default(), Vec::new());
+    for chunk in body.chunks(chunk) {
+        deframer.feed(Bytes::copy_from_slice(chunk));
+        while let Some(message) = take(&mut deframer)? {
+            messages.push(message);
+        }
+    }
+    Ok((messages, deframer.is_in_a_message()))
+}
+
+/// Whether the input is such an answer at all.
+fn agrees<M: Message + Default>(input: &[u8], check: fn(&M, &[u8])) -> bool {
+    M::decode(input).map(|answer| check(&answer, &answer.encode_to_vec())).is_ok()
+}
+
+fn same_range(answer: &pb::RangeResponse, encoded: &[u8]) {
+    let last = pair(answer.kvs.last());
+    let expected = skim::Range {
+        revision: answer.header.unwrap_or_default().revision,
+        kvs: answer.kvs.len() as u64,
+        more: answer.more,
+        count: answer.count,
+        last_key: last.key,
+        last_mod_revision: last.mod_revision,
+        last_value: last.value,
+    };
+    assert_eq!(skim::range(encoded), Some(expected));
+    assert_eq!(skim::revision(encoded), answer.header.map(|header| header.revision));
+}
+
+fn same_watch(answer: &pb::WatchResponse, encoded: &[u8]) {
+    let mut events = Vec::new();
+    let seen = skim::watch(encoded, |seen, pair| events.push((seen.watch_id, pair)));
+    assert_eq!(seen.map(|seen| (seen.created, seen.canceled)), Some((answer.created, answer.canceled)));
+    let expected: Vec<_> = answer.events.iter().map(|event| (answer.watch_id, pair(event.kv.as_ref()))).collect();
+    assert_eq!(events, expected);
+}
+
+fn same_txn(answer: &pb::TxnResponse, encoded: &[u8]) {
+    let seen = skim::txn(encoded).map(|seen| (seen.succeeded, seen.answers));
+    assert_eq!(seen, Some((answer.succeeded, answer.responses.len() as u64)));
+}
+
+fn pair(kv: Option<&KeyValue>) -> skim::Pair<'_> {
+    kv.map(|kv| skim::Pair { key: &kv.key, mod_revision: kv.mod_revision, value: &kv.value }).unwrap_or_default()
+}
+
+fn header() -> Option<pb::ResponseHeader> {
+    Some(pb::ResponseHeader { cluster_id: 1, member_id: u64::MAX, revision: 3_000_000, raft_term: 2 })
+}
+
+/// With revisions of one to four bytes.
+fn kvs() -> [KeyValue; 4] {
+    let kv = KeyValue { key: "key".into(), value: vec![7; 130].into(), ..Default::default() };
+    [3, 300, 30_000, 3_000_000].map(|mod_revision| KeyValue { mod_revision, ..kv.clone() })
+}
+
+fn range() -> pb::RangeResponse {
+    pb::RangeResponse { header: header(), kvs: kvs().into(), more: true, count: 9 }
+}
+
+fn watch() -> pb::WatchResponse {
+    let events = kvs().map(|kv| Event { kv: Some(kv), ..Default::default() }).into();
+    pb::WatchResponse { header: header(), watch_id: 5, events, ..Default::default() }
+}
