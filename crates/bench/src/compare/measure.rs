@@ -158,6 +158,8 @@ pub const RSS_ANON_RESTARTED: &str = "RssAnon restarted MiB";
 pub const RESTART: &str = "restart to first read s";
 pub const SERVER_CPU: &str = "server CPU µs/op";
 pub const LOAD_CPU: &str = "load CPU µs/op";
+/// What the host of a virtual machine took from all its processors during a run.
+pub const STOLEN: &str = "stolen % of a core";
 
 impl Measure {
     /// Starts `side`, brings it to where the row begins, and measures the row.
@@ -175,7 +177,7 @@ impl Measure {
         }?;
         // Of all processors together: a few in a hundred of the two that count make a p99 the host's.
         if let Some((before, after)) = stolen.zip(procs::stolen()) {
-            figures.push("stolen % of a core", 100.0 * after.saturating_sub(before).div_duration_f64(begun.elapsed()));
+            figures.push(STOLEN, 100.0 * after.saturating_sub(before).div_duration_f64(begun.elapsed()));
         }
         Ok(figures)
     }

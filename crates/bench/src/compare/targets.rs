@@ -2,8 +2,8 @@
 //! run.
 
 use super::measure::{
-    P50, P99, P99_TO_CALM, P99_TO_CALM_AFTER, PUT_P99_TO_CALM, RATE, RATE_TO_FEW, RESTART, RSS_ANON,
-    RSS_ANON_RESTARTED, SERVER_CPU,
+    Figures, P50, P99, P99_TO_CALM, P99_TO_CALM_AFTER, PUT_P99_TO_CALM, RATE, RATE_TO_FEW, RESTART, RSS_ANON,
+    RSS_ANON_RESTARTED, SERVER_CPU, STOLEN,
 };
 use super::table::{Results, median, ratios, rounded};
 use Bound::{AtLeast, AtMost};
@@ -37,6 +37,8 @@ type Target = (&'static [&'static str], &'static str, Bound);
 
 const THIRD: f64 = 1.0 / 3.0;
 const HALF: f64 = 0.5;
+/// % of a core that the host may take without a word: who takes more than a hundredth of the time makes the p99.
+const STOLEN_MAX: f64 = 1.0;
 
 /// The first server divided by the second, in the same row.
 const AGAINST_SECOND: &[Target] = &[
@@ -82,16 +84,16 @@ pub fn table(results: &Results, members: usize) -> String {
     for target in against_second {
         for (row, pairs) in results.iter().filter(|(row, _)| names(target, &row.name)) {
             let values = pairs.iter().filter_map(|(a, b)| Some((a.get(target.1)?, b.get(target.1)?)));
-            let failed = pairs.iter().any(|(a, b)| !a.errors.is_empty() || !b.errors.is_empty());
-            line(&mut lines, target, &row.name, "the second server's", median(&ratios(values)), failed);
+            let runs: Vec<_> = pairs.iter().flat_map(|(a, b)| [a, b]).collect();
+            line(&mut lines, target, &row.name, "the second server's", median(&ratios(values)), &runs);
         }
     }
     for target in against_itself {
         for (row, pairs) in results.iter().filter(|(row, _)| names(target, &row.name)) {
             let values: Vec<f64> = pairs.iter().filter_map(|(a, _)| a.get(target.1)).collect();
             // What the second server fails at is no fault of the first.
-            let failed = pairs.iter().any(|(a, _)| !a.errors.is_empty());
-            line(&mut lines, target, &row.name, "", median(&values), failed);
+            let runs: Vec<_> = pairs.iter().map(|(a, _)| a).collect();
+            line(&mut lines, target, &row.name, "", median(&values), &runs);
         }
     }
     if lines.is_empty() {
@@ -108,21 +110,29 @@ fn names((rows, ..): &Target, name: &str) -> bool {
 }
 
 /// A row with errors is no result: its target is open.
-fn line(text: &mut String, (_, metric, bound): &Target, row: &str, by: &str, measured: Option<f64>, errors: bool) {
+fn line(text: &mut String, (_, metric, bound): &Target, row: &str, by: &str, measured: Option<f64>, runs: &[&Figures]) {
     let verdict = match measured {
-        _ if errors => "**errors**",
+        _ if runs.iter().any(|run| !run.errors.is_empty()) => "**errors**",
         None => "**not measured**",
         Some(ratio) if bound.holds(ratio) => "met",
         Some(_) => "**missed**",
     };
     let measured = measured.map_or_else(|| "–".to_owned(), rounded);
     // Writing to a String cannot fail.
-    let _ = writeln!(text, "| {row} | {metric} | {by} | {} | {measured} | {verdict} |", bound.text());
+    let _ = writeln!(text, "| {row} | {metric} | {by} | {} | {measured} | {verdict}{} |", bound.text(), doubt(runs));
+}
+
+/// A busy host lets targets be met as well as missed: its stalls fall on either side of a ratio.
+fn doubt(runs: &[&Figures]) -> String {
+    let stolen: Vec<f64> = runs.iter().filter_map(|run| run.get(STOLEN)).collect();
+    match median(&stolen) {
+        Some(stolen) if stolen > STOLEN_MAX => format!(", **on a busy host**: {} % of a core stolen", rounded(stolen)),
+        _ => String::new(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::measure::Figures;
     use super::super::rows::{ALL, Row, tests::SIZES};
     use super::super::table::Pairs;
     use super::*;
@@ -178,6 +188,24 @@ mod tests {
         results[0].1[0].0.errors.insert("refused".to_owned(), 1);
         let line = "| open-put-defrag | p99 ÷ undisturbed |  | ≤ 1.20 | 1.10 | **errors** |";
         assert!(verdicts(&results).contains(&line.to_owned()), "{:?}", verdicts(&results));
+    }
+
+    #[test]
+    fn a_busy_host_is_named_whether_the_target_is_met_or_missed() {
+        for (ratio, stolen, expected) in [
+            (0.4, [0.0, 8.0, 9.0], "| met, **on a busy host**: 8.00 % of a core stolen |"),
+            (5.0, [0.0, 8.0, 9.0], "| **missed**, **on a busy host**: 8.00 % of a core stolen |"),
+            (1.1, [0.0, 0.5, 9.0], "| met |"),
+        ] {
+            let (row, mut pairs) = result("watch-1-500", PUT_P99_TO_CALM, &[(ratio, 1.0); 3]);
+            for ((a, b), stolen) in pairs.iter_mut().zip(stolen) {
+                a.metrics.push((STOLEN, stolen));
+                // The second server's runs have no part in this ratio.
+                b.metrics.push((STOLEN, 50.0));
+            }
+            let found = verdicts(&vec![(row, pairs)]);
+            assert!(found.iter().any(|line| line.contains(PUT_P99_TO_CALM) && line.ends_with(expected)), "{found:?}");
+        }
     }
 
     #[test]
