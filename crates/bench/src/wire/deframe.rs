@@ -183,6 +183,13 @@ mod tests {
     }
 
     #[test]
+    fn a_length_is_known_with_the_whole_prefix() {
+        let framed = crate::wire::frame(&api::pb::etcdserverpb::RangeRequest { key: "k".into(), ..Default::default() });
+        assert_eq!(message_len(&framed), Ok(Some(3)));
+        assert_eq!(message_len(&framed[..4]), Ok(None));
+    }
+
+    #[test]
     fn a_length_is_not_believed_before_its_bytes_come() {
         let mut deframer = Deframer::default();
         deframer.feed(Bytes::from_static(&[0, 0xff, 0xff, 0xff, 0xff, 1]));
