@@ -447,3 +447,16 @@ fn signals_that_go_programs_ignore_are_ignored() {
         assert_eq!(status.code(), Some(2), "{}: {status}", program.display());
     }
 }
+
+/// valgrind reserves one signal, as qemu does, and gives the program a different auxiliary vector than the kernel reports.
+#[tokio::test]
+async fn a_member_serves_under_valgrind() {
+    if Command::new("valgrind").arg("--version").output().is_err() {
+        return oxetcd_tests::skipped!("a member under valgrind: valgrind is not installed");
+    }
+    let folder = TempDir::new("valgrind");
+    let wrapper = ["valgrind", "--tool=none"].map(String::from).into();
+    let server = Launch { wrapper, ..Launch::new(&our_etcd(), &folder.join("data")) }.start();
+    fill(&server, 0, 10).await;
+    server.stop();
+}

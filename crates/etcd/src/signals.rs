@@ -20,7 +20,10 @@ const UNHEEDED: [Signal; 9] = [
     Signal::XFSZ,
 ];
 /// … and these. The three below them are the C library's.
-const REAL_TIME: std::ops::RangeInclusive<i32> = 35..=64;
+const REAL_TIME: std::ops::RangeInclusive<i32> = 35..=LAST;
+/// The highest real-time signal. valgrind and qemu reserve it, so a failure to handle it is ignored, as in Go's
+/// runtime (`sysSigaction`).
+const LAST: i32 = 64;
 
 /// Whether SIGTERM and SIGINT are for nobody else yet.
 static UNATTENDED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
@@ -32,7 +35,10 @@ static UNATTENDED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicB
 pub fn take() -> io::Result<()> {
     for signal in UNHEEDED.into_iter().map(Signal::as_raw).chain(REAL_TIME) {
         // A handler that sets what nobody reads.
-        signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false)))?;
+        match signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false))) {
+            Err(e) if signal == LAST && e.kind() == io::ErrorKind::InvalidInput => {}
+            outcome => outcome.map(drop)?,
+        }
     }
     signal_hook::flag::register_conditional_shutdown(Signal::QUIT.as_raw(), QUIT, Arc::new(AtomicBool::new(true)))?;
     // A container's first process gets no signal that it has no handler for: it could only be killed.
