@@ -68,7 +68,7 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: etcd
-          image: registry.example.com/oxetcd/etcd:3.7.1-oxetcd.0.1.0
+          image: registry.example.com/oxetcd/etcd:3.7.5-oxetcd.0.1.0
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true

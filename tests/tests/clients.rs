@@ -1,4 +1,4 @@
-//! Go's etcdctl 3.7.1 against our server: the commands of the data plane, as people type them.
+//! Go's etcdctl 3.7.5 against our server: the commands of the data plane, as people type them.
 //! Needs `OXETCD_REFERENCE`.
 
 use oxetcd_tests::places::{Reference, our_etcd};
@@ -68,7 +68,7 @@ fn the_data_plane_of_etcdctl() {
     ctl.says("get leased", "");
     ctl.mentions("member list", &["started, default"]);
     ctl.mentions("endpoint health", &["is healthy"]);
-    ctl.mentions("endpoint status -w json", &["\"version\":\"3.7.1\"", "\"storageVersion\":\"3.7.0\""]);
+    ctl.mentions("endpoint status -w json", &["\"version\":\"3.7.5\"", "\"storageVersion\":\"3.7.0\""]);
     ctl.mentions("endpoint hashkv", &[]);
     ctl.mentions("alarm list", &[]);
     ctl.mentions("alarm disarm", &[]);

@@ -232,7 +232,7 @@ fn pipeline(cluster: u64, host: &str, message: &raftpb::Message) -> Vec<u8> {
         format!("Content-Length: {}", body.len()),
         format!("X-Etcd-Cluster-ID: {cluster:x}"),
         format!("X-Server-From: {from:x}"),
-        "X-Server-Version: 3.7.1".to_owned(),
+        "X-Server-Version: 3.7.5".to_owned(),
         "X-Min-Cluster-Version: 3.0.0".to_owned(),
     ];
     let mut request = format!("{}\r\n\r\n", head.join("\r\n")).into_bytes();

@@ -87,12 +87,12 @@ fn a_healthy_cluster_is_told_from_one_with_a_dead_member_and_one_without_quorum(
             for member in members {
                 assert_eq!(member["answers"], true, "{member}");
                 assert_eq!(member["hash"], members[0]["hash"], "{seen:#}");
-                assert_eq!(member["version"], "3.7.1");
+                assert_eq!(member["version"], "3.7.5");
                 assert!(member["clockOffsetSeconds"].is_number() && member["roundTripSeconds"].is_number(), "{member}");
             }
             let line = words(&format!("{flags} {PATIENT} check doctor"));
             let said = ask(&our_etcdctl(), folder.path(), &[], &line, b"");
-            assert_eq!(said.out.matches(": follower, version 3.7.1").count(), 2, "{said:?}");
+            assert_eq!(said.out.matches(": follower, version 3.7.5").count(), 2, "{said:?}");
 
             seats.kill(2);
             let seen = assert_findings(folder.path(), &flags, &["critical unreachable m3"]);

@@ -1,4 +1,4 @@
-//! `etcd-dump-logs` and `etcd-dump-metrics`. Go's `etcd-dump-logs` 3.7.1 ends with a panic at the first entry that is no change
+//! `etcd-dump-logs` and `etcd-dump-metrics`. Go's `etcd-dump-logs` 3.7.5 ends with a panic at the first entry that is no change
 //! of members, so it is asked about logs that hold nothing else; the rest is told from what was written.
 
 mod tools;
@@ -224,7 +224,7 @@ fn metrics_are_listed_by_name_and_help() {
         let said = ask(&tool, folder.path(), &[], &words(&line), b"");
         assert_eq!((said.code, said.err.as_str()), (Some(0), ""), "{said:?}");
         assert!(
-            said.out.starts_with("# server version: etcd_server_version{server_version=\"3.7.1\"}\n\n"),
+            said.out.starts_with("# server version: etcd_server_version{server_version=\"3.7.5\"}\n\n"),
             "{said:?}"
         );
         // What a metric is about, our server says in words of its own.

@@ -1,4 +1,4 @@
-//! Our etcdctl against Go's 3.7.1, line by line: standard output, standard error and exit code are equal, ids, clocks
+//! Our etcdctl against Go's 3.7.5, line by line: standard output, standard error and exit code are equal, ids, clocks
 //! and durations aside. Needs `OXETCD_REFERENCE`.
 //!
 //! Each tool has a server of its own, so that lines that change something find the same state; both servers are ours.
@@ -584,7 +584,7 @@ fn authentication_on_and_off() {
     sides.end("authentication");
 }
 
-/// Where ours is meant to differ from 3.7.1 (docs/COMPAT.md).
+/// Where ours is meant to differ from 3.7.5 (docs/COMPAT.md).
 #[test]
 fn what_tutorials_type_works_where_go_refuses_it() {
     let folder = TempDir::new("kinder");

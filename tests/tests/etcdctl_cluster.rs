@@ -1,4 +1,4 @@
-//! Our etcdctl against Go's 3.7.1 on a cluster of three Go members: the commands that look after a cluster print the same
+//! Our etcdctl against Go's 3.7.5 on a cluster of three Go members: the commands that look after a cluster print the same
 //! and do the same. Needs `OXETCD_REFERENCE`.
 //!
 //! Both tools ask the same cluster. A line that changes something is run by Go's tool, undone, run by ours, undone.

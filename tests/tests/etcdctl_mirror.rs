@@ -1,4 +1,4 @@
-//! `make-mirror` of our etcdctl and of Go's 3.7.1: from one cluster of three Go members to a server of its own each, with
+//! `make-mirror` of our etcdctl and of Go's 3.7.5: from one cluster of three Go members to a server of its own each, with
 //! the same keys, values and revisions there afterwards. Needs `OXETCD_REFERENCE`.
 
 mod tools;

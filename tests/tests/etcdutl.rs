@@ -1,4 +1,4 @@
-//! Our etcdutl against Go's 3.7.1 on the same files: what it prints, and what servers of both kinds find in what it
+//! Our etcdutl against Go's 3.7.5 on the same files: what it prints, and what servers of both kinds find in what it
 //! restores. Needs `OXETCD_REFERENCE`, but for the damaged files.
 
 mod tools;

@@ -1,4 +1,4 @@
-//! What our etcdutl and Go's 3.7.1 make of the same files for clusters of several members, and for other versions of
+//! What our etcdutl and Go's 3.7.5 make of the same files for clusters of several members, and for other versions of
 //! etcd. Needs `OXETCD_REFERENCE`.
 
 mod tools;

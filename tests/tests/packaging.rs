@@ -94,7 +94,7 @@ fn w1_the_tarball_installs_as_tutorials_do_it_and_is_the_same_each_time() {
     let sums = fs::read_to_string(out.join("SHA256SUMS")).expect("sums");
     let name = tarball.file_name().expect("a name").to_string_lossy().into_owned();
     assert_eq!(sums, format!("{}  {name}\n", sum(&tarball)));
-    assert!(name.starts_with("etcd-v3.7.1-oxetcd.") && name.contains("-linux-"), "{name}");
+    assert!(name.starts_with("etcd-v3.7.5-oxetcd.") && name.contains("-linux-"), "{name}");
     assert_eq!(sum(&found(release("tarball-again", &["tarball"]).path(), ".tar.gz")), sum(&tarball));
 
     // W1, with its own folder for /usr/local/bin: no other name in the tarball may begin with `etcd`.
@@ -102,7 +102,7 @@ fn w1_the_tarball_installs_as_tutorials_do_it_and_is_the_same_each_time() {
     let shown = stdout_of(Command::new("sh").arg("-c").arg(line).current_dir(out.path()));
     assert_eq!(shown.lines().take(3).collect::<Vec<_>>(), PROGRAMS);
     let version = stdout_of(Command::new(out.join("bin/etcd")).arg("--version"));
-    assert!(version.starts_with("etcd Version: 3.7.1\n"), "{version}");
+    assert!(version.starts_with("etcd Version: 3.7.5\n"), "{version}");
     let folder = name.trim_end_matches(".tar.gz");
     for path in ["docs/COMPAT.md", "contrib/tls-setup/tls-setup", "LICENSE", "NOTICE", "SECURITY.md"] {
         assert!(out.join(folder).join(path).is_file(), "{path} is not in the tarball");
@@ -147,7 +147,7 @@ fn the_debian_package_is_one_by_dpkgs_lights_and_installs() {
     let deb = found(out.path(), ".deb");
     let field = |name: &str| stdout_of(Command::new("dpkg-deb").arg("-f").arg(&deb).arg(name)).trim().to_owned();
     assert_eq!(field("Package"), "oxetcd");
-    assert!(field("Version").starts_with("3.7.1+oxetcd"), "{}", field("Version"));
+    assert!(field("Version").starts_with("3.7.5+oxetcd"), "{}", field("Version"));
     assert!(field("Depends").starts_with("libc6 (>= 2."), "{}", field("Depends"));
 
     let root = out.join("root");
@@ -215,7 +215,7 @@ fn install(deb: &Path, out: &TempDir) {
         return;
     }
     assert!(said.status.success(), "{}\n{}", text(&said.stdout), text(&said.stderr));
-    assert_eq!(text(&said.stdout), "etcd Version: 3.7.1\n700 etcd\netcd:/var/lib/etcd\nkept\ngone\n");
+    assert_eq!(text(&said.stdout), "etcd Version: 3.7.5\n700 etcd\netcd:/var/lib/etcd\nkept\ngone\n");
 }
 
 #[test]
@@ -416,7 +416,7 @@ fn w3_the_image_runs_the_walkthrough_without_a_daemon() {
     walk(&root);
     // The other one has the same programs; that they start shows that their libraries are with them.
     let version = stdout_of(Command::new("chroot").arg(&bare).args(["/usr/local/bin/etcd", "--version"]));
-    assert!(version.starts_with("etcd Version: 3.7.1\n"), "{version}");
+    assert!(version.starts_with("etcd Version: 3.7.5\n"), "{version}");
 }
 
 fn walk(root: &Path) {

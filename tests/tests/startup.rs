@@ -283,7 +283,7 @@ fn wrong_flags_end_with_code_2_and_wrong_settings_with_1() {
     }
     assert!(!folder.join("d").exists(), "no directory for a refused start");
     let version = run(Command::new(our_etcd()).arg("--version"));
-    assert!(version.status.success() && text(&version.stdout).starts_with("etcd Version: 3.7.1\n"), "{version:?}");
+    assert!(version.status.success() && text(&version.stdout).starts_with("etcd Version: 3.7.5\n"), "{version:?}");
     assert_eq!(text(&version.stdout).lines().count(), 5);
     assert!(run(Command::new(our_etcd()).arg("--help")).status.success());
 }

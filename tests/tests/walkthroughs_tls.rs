@@ -87,7 +87,7 @@ fn w4_exported_variables_flags_that_win_and_a_backup() {
         ("ETCDCTL_ENDPOINTS", client.as_str()),
     ];
     let version = etcdctl(folder, &exported, "version");
-    assert_eq!((version.out.as_str(), version.err.as_str()), ("etcdctl version: 3.7.1\nAPI version: 3.7\n", ""));
+    assert_eq!((version.out.as_str(), version.err.as_str()), ("etcdctl version: 3.7.5\nAPI version: 3.7\n", ""));
 
     // No scheme, and TLS all the same; each flag wins over its variable, with a word of warning.
     let flags = format!("{} --endpoints={bare}", pki.shows(&pki.server));

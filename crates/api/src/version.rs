@@ -1,7 +1,7 @@
 //! Versions that etcd shows to the world.
 
 /// The etcd version this build speaks: status, `/version`, `--version` and metrics agree on it.
-pub const SERVER: &str = "3.7.1";
+pub const SERVER: &str = "3.7.5";
 /// The cluster version a cluster of only such servers decides on (major.minor.0).
 pub const CLUSTER: &str = "3.7.0";
 /// The lowest cluster version this server can talk to.
@@ -42,7 +42,7 @@ mod tests {
 
     #[test]
     fn versions_parse_as_semver_does() {
-        assert_eq!(Version::parse("3.7.1").unwrap().to_string(), "3.7.1");
+        assert_eq!(Version::parse("3.7.5").unwrap().to_string(), "3.7.5");
         assert_eq!(Version::parse("3.6").unwrap().to_string(), "3.6.0");
         assert_eq!(Version::parse("3.7.0-rc.1").unwrap().to_string(), "3.7.0");
         assert!(

@@ -1,6 +1,6 @@
 //! Global flags, their environment variables, and the client they describe.
 //!
-//! A variable counts as if its flag had been given. Two rules are kinder than Go's 3.7.1, because tutorials and control
+//! A variable counts as if its flag had been given. Two rules are kinder than Go's 3.7.5, because tutorials and control
 //! planes type just that (walkthroughs W1 and W4): a flag that stands beside its variable wins with a warning, where Go
 //! ends with code 1; and `ETCDCTL_API=3`, which chose the API long ago, is silent.
 

@@ -1,4 +1,4 @@
-//! `etcdctl`: the v3 API from a shell, as Go's etcdctl 3.7.1 answers it.
+//! `etcdctl`: the v3 API from a shell, as Go's etcdctl 3.7.5 answers it.
 //!
 //! * `commands` is the table of all commands; each `run` stands in the module of its topic.
 //! * `doctor` asks all members and judges what they say, `top` shows them again and again; `web` and `metrics` read their pages.

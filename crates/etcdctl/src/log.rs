@@ -69,7 +69,7 @@ fn begun(logger: &str, attempt: &client::Attempt) {
     line(
         "debug",
         logger,
-        "v3@v3.7.1/retry_interceptor.go:58",
+        "v3@v3.7.5/retry_interceptor.go:58",
         "retrying of unary invoker",
         &[
             ("target", target(attempt)),
@@ -86,7 +86,7 @@ fn failed(logger: &str, attempt: &client::Attempt, error: &str) {
     };
     warn(
         logger,
-        "v3@v3.7.1/retry_interceptor.go:68",
+        "v3@v3.7.5/retry_interceptor.go:68",
         "retrying of unary invoker failed",
         &[
             ("target", target(attempt)),

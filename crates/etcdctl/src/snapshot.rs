@@ -61,20 +61,20 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
             log::line(
                 "error",
                 "client",
-                "v3@v3.7.1/retry_interceptor.go:134",
+                "v3@v3.7.5/retry_interceptor.go:134",
                 "streamer failed to create ClientStream",
                 &error,
             );
             Exit::with(5, e.to_string())
         })?;
-        log::info("client", "v3@v3.7.1/maintenance.go:236", "opened snapshot stream; downloading", &[]);
+        log::info("client", "v3@v3.7.5/maintenance.go:236", "opened snapshot stream; downloading", &[]);
         log::info("", "snapshot/v3_snapshot.go:96", "fetching snapshot", &[("endpoint", log_string(endpoint))]);
         let mut progress = Progress::new();
         let told = |saved, left| progress.tell(|| format!("saved {}", share(saved, left)));
         let outcome = snapshot::receive(stream, &mut file, told).await;
         progress.clear();
         if !matches!(outcome, Err(SaveError::Rpc(_) | SaveError::Io(_))) {
-            log::info("client", "v3@v3.7.1/maintenance.go:302", "completed snapshot read; closing", &[]);
+            log::info("client", "v3@v3.7.5/maintenance.go:302", "completed snapshot read; closing", &[]);
         }
         outcome.map_err(|e| Exit::with(5, e.to_string()))
     })?;

@@ -247,7 +247,7 @@ mod tests {
     fn sample(at: Instant, web: Web) -> Sample {
         let state = State {
             leader: 1,
-            version: "3.7.1".into(),
+            version: "3.7.5".into(),
             revision: 9,
             index: 12,
             size: 1 << 20,
@@ -275,9 +275,9 @@ mod tests {
         let frame = frame(&sample(Instant::now(), page(100, 99, 1)), None);
         assert_eq!(frame.lines().next(), Some("3 members, 2 answer; leader: m1, term 2; leases: 4"));
         assert_eq!(cells(&frame, 1), COLUMNS);
-        let all = ["m1", "leader", "3.7.1", "9", "12", "1.0MB", "0B", "50%", "3", "-", "-", "-", "2ms", "-"];
+        let all = ["m1", "leader", "3.7.5", "9", "12", "1.0MB", "0B", "50%", "3", "-", "-", "-", "2ms", "-"];
         assert_eq!(cells(&frame, 2), all);
-        assert_eq!(cells(&frame, 3)[..3], ["m2", "follower", "3.7.1"]);
+        assert_eq!(cells(&frame, 3)[..3], ["m2", "follower", "3.7.5"]);
         assert_eq!(cells(&frame, 4)[..3], ["m3", "silent", "-"]);
     }
 

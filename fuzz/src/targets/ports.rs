@@ -581,7 +581,7 @@ pub const REQUESTS: Target = Target {
 
 fn http_request(line: &str, body: &[u8]) -> Vec<u8> {
     let head = format!(
-        "{line} HTTP/1.1\r\nHost: a\r\nX-Server-From: 2\r\nX-Server-Version: 3.7.1\r\nX-Min-Cluster-Version: 3.0.0\r\n\
+        "{line} HTTP/1.1\r\nHost: a\r\nX-Server-From: 2\r\nX-Server-Version: 3.7.5\r\nX-Min-Cluster-Version: 3.0.0\r\n\
          X-Etcd-Cluster-ID: 7\r\nX-PeerURLs: http://a:1\r\nX-Raft-To: 1\r\nContent-Length: {}\r\nConnection: close\r\n\r\n",
         body.len()
     );
@@ -701,7 +701,7 @@ fn answer_corpus() -> Vec<Vec<u8>> {
     let internal = api::pb::leasepb::LeaseInternalResponse { lease_time_to_live_response: Some(lease) };
     vec![
         answer(br#"[{"id":1,"peerURLs":["http://a:1"],"name":"m","clientURLs":["http://c:1"]}]"#),
-        answer(br#"{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"3.7.0"}"#),
+        answer(br#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#),
         answer(b"true"),
         answer(br#"{"header":{"revision":9},"hash":1,"compact_revision":-1,"hash_revision":9}"#),
         answer(&pb::LeaseKeepAliveResponse { id: 5, ttl: 7, header: None }.encode_to_vec()),

@@ -86,7 +86,7 @@ pub const VERSIONS: Target = Target {
     name: "versions",
     covers: &["api/version.rs::parse"],
     shape: Shape::Text(&[".", "-", "+", "0", "18446744073709551616", "rc", " ", "v"]),
-    corpus: || texts(&["3.7.1", "3.8.0-alpha.0", "0.0.0", "3.5.0+build"]),
+    corpus: || texts(&["3.7.5", "3.8.0-alpha.0", "0.0.0", "3.5.0+build"]),
     run: |input| {
         let Some(version) = Version::parse(&String::from_utf8_lossy(input)) else { return false };
         assert_eq!(Version::parse(&version.to_string()), Some(version));

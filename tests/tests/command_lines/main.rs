@@ -1,4 +1,4 @@
-//! Both command lines against Go's 3.7.1: every command, sub-command and flag, in a table of conversations
+//! Both command lines against Go's 3.7.5: every command, sub-command and flag, in a table of conversations
 //! (`testdata/command_lines/`), played by Go's tool and by ours. Standard output has to be equal byte by byte, so has the
 //! exit code; standard error without clocks and addresses. Needs `OXETCD_REFERENCE`.
 //!

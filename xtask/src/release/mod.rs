@@ -49,7 +49,7 @@ enum Kind {
 #[derive(Debug)]
 struct Release {
     root: PathBuf,
-    /// Such as `3.7.1-oxetcd.0.1.0`: etcd's version, and ours.
+    /// Such as `3.7.5-oxetcd.0.1.0`: etcd's version, and ours.
     version: String,
     arch: Arch,
     /// Seconds since 1970, for every file.

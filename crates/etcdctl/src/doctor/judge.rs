@@ -370,7 +370,7 @@ mod tests {
     fn member(id: u64) -> Member {
         let state = State {
             cluster: 7,
-            version: "3.7.1".into(),
+            version: "3.7.5".into(),
             storage_version: "3.7.0".into(),
             leader: 1,
             index: 5000,

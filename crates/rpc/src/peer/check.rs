@@ -97,22 +97,22 @@ mod tests {
         let old = Err(Refusal::Precondition(INCOMPATIBLE_VERSION));
         let other = Err(Refusal::Precondition(CLUSTER_ID_MISMATCH));
         for (server, min, cluster, expected) in [
-            (Some("3.7.1"), Some("3.0.0"), Some("ab"), Ok(())),
+            (Some("3.7.5"), Some("3.0.0"), Some("ab"), Ok(())),
             (Some("3.0.0"), Some("3.7.9"), Some("ab"), Ok(())),
             (Some("4.1.0"), Some("3.0.0"), Some("ab"), Ok(())),
             (Some("3.8.0-alpha.0"), Some("3.0.0"), Some("ab"), Ok(())),
             (Some("2.3.8"), Some("2.1.0"), Some("ab"), old),
             (None, Some("3.0.0"), Some("ab"), old),
             (Some(""), Some("3.0.0"), Some("ab"), old),
-            (Some("3.7.1"), Some("3.8.0"), Some("ab"), old),
+            (Some("3.7.5"), Some("3.8.0"), Some("ab"), old),
             // A minimum of 2.0 asks nothing of us.
-            (Some("3.7.1"), None, Some("ab"), Ok(())),
+            (Some("3.7.5"), None, Some("ab"), Ok(())),
             (Some("2.3.8"), None, Some("cd"), old),
-            (Some("3.7.1"), Some("3.0.0"), Some("AB"), other),
-            (Some("3.7.1"), Some("3.0.0"), Some("0ab"), other),
-            (Some("3.7.1"), Some("3.0.0"), None, other),
+            (Some("3.7.5"), Some("3.0.0"), Some("AB"), other),
+            (Some("3.7.5"), Some("3.0.0"), Some("0ab"), other),
+            (Some("3.7.5"), Some("3.0.0"), None, other),
             (Some("new"), Some("3.0.0"), Some("ab"), Err(Refusal::NoVersion)),
-            (Some("3.7.1"), Some("3.x"), Some("ab"), Err(Refusal::NoVersion)),
+            (Some("3.7.5"), Some("3.x"), Some("ab"), Err(Refusal::NoVersion)),
         ] {
             let outcome = compatible(&headers(server, min, cluster), &HeaderValue::from_static("ab"));
             assert_eq!(outcome, expected, "{server:?} {min:?} {cluster:?}");
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn streams_of_unknown_old_versions_are_refused() {
         for (server, expected) in [
-            (Some("3.7.1"), Some(true)),
+            (Some("3.7.5"), Some(true)),
             (Some("3.9.0"), Some(true)),
             (Some("3.0.0"), Some(true)),
             (Some("2.1.0"), Some(true)),

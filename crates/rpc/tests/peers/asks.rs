@@ -29,10 +29,10 @@ async fn members_versions_and_downgrade() {
     assert_eq!(members.iter().map(|m| m.id).collect::<Vec<_>>(), [1, u64::MAX]);
     assert!(members[1].is_learner && members[0].name == "m1");
     let versions = rpc::peer::versions(&asker(), &url(&node)).await.unwrap();
-    assert_eq!((versions.server.as_str(), versions.cluster.as_str()), ("3.7.1", "3.7.0"));
+    assert_eq!((versions.server.as_str(), versions.cluster.as_str()), ("3.7.5", "3.7.0"));
     assert_eq!(rpc::peer::downgrade_enabled(&asker(), &url(&node)).await, Ok(true));
     let text = ask(&node, "GET /version", "Host: x\r\n", b"");
-    assert_eq!(text.text(), r#"{"etcdserver":"3.7.1","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
+    assert_eq!(text.text(), r#"{"etcdserver":"3.7.5","etcdcluster":"3.7.0","storage":"3.7.0"}"#);
     let text = ask(&node, "GET /raft/probing", "Host: x\r\n", b"");
     assert!(text.text().starts_with(r#"{"OK":true,"Now":"2"#) && text.text().ends_with("Z\"}\n"), "{text:?}");
 }

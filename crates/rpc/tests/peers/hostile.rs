@@ -26,7 +26,7 @@ fn liar(body: &'static [u8]) -> (String, Arc<AtomicUsize>) {
                     return;
                 }
                 count.fetch_add(1, Ordering::Relaxed);
-                drop(stream.write_all(b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.1\r\n\r\n"));
+                drop(stream.write_all(b"HTTP/1.1 200 OK\r\nX-Server-Version: 3.7.5\r\n\r\n"));
                 drop(stream.write_all(body));
                 drop(stream.read(&mut request));
             });

@@ -7,7 +7,7 @@ use std::net::TcpStream;
 /// The headers of a peer, and further lines.
 pub fn headers(from: u64, more: &str) -> String {
     format!(
-        "Host: x\r\nX-Server-From: {from:x}\r\nX-Server-Version: 3.7.1\r\nX-Min-Cluster-Version: 3.0.0\r\n\
+        "Host: x\r\nX-Server-From: {from:x}\r\nX-Server-Version: 3.7.5\r\nX-Min-Cluster-Version: 3.0.0\r\n\
          X-Etcd-Cluster-ID: {CLUSTER:x}\r\n{more}"
     )
 }

@@ -43,7 +43,7 @@ fn streams_are_refused_in_etcd_s_order_and_words() {
     node.transport.add_peer(2, &["http://127.0.0.1:9".to_owned()]).unwrap();
     node.member.removed.lock().insert(3);
     let ok = headers(2, "X-Raft-To: 1\r\n");
-    let old = ok.replace("3.7.1", "2.3.0");
+    let old = ok.replace("3.7.5", "2.3.0");
     let other = ok.replace(&format!("X-Etcd-Cluster-ID: {CLUSTER:x}"), "X-Etcd-Cluster-ID: c2");
     for (path, headers, expected) in [
         ("message/2", &old, (412, "incompatible version\n")),
@@ -60,7 +60,7 @@ fn streams_are_refused_in_etcd_s_order_and_words() {
     ] {
         let answer = ask(&node, &format!("GET /raft/stream/{path}"), headers, b"");
         assert_eq!((answer.status, answer.text()), expected, "{path}");
-        assert_eq!(answer.header("X-Server-Version"), Some("3.7.1"));
+        assert_eq!(answer.header("X-Server-Version"), Some("3.7.5"));
         assert_eq!(answer.header("X-Etcd-Cluster-Id"), Some("c1"));
     }
 }
@@ -75,7 +75,7 @@ fn posts_are_refused_in_etcd_s_words() {
     let mismatch = (403, r#"{"message":"cannot process message to mismatch member"}"#);
     for (headers, body, expected) in [
         (ok.clone(), message(2, 1), (204, "")),
-        (ok.replace("3.7.1", "2.9.9"), message(2, 1), (412, "incompatible version\n")),
+        (ok.replace("3.7.5", "2.9.9"), message(2, 1), (412, "incompatible version\n")),
         (ok.replace(": c1", ": c2"), message(2, 1), (412, "cluster ID mismatch\n")),
         (ok.clone(), vec![0xff], (400, "error unmarshalling raft message\n")),
         (ok.clone(), message(3, 1), removed),
@@ -129,7 +129,7 @@ fn snapshots_are_refused_in_etcd_s_words() {
 #[test]
 fn nonsense_in_headers_closes_the_connection() {
     let node = Node::start(1);
-    let bad_version = headers(2, "").replace("3.7.1", "new");
+    let bad_version = headers(2, "").replace("3.7.5", "new");
     let bad_urls = headers(2, "X-PeerURLs: nonsense\r\n");
     for headers in [bad_version, bad_urls] {
         let mut stream = raw::connect(&node);

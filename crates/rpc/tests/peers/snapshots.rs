@@ -134,7 +134,7 @@ fn the_bytes_of_a_snapshot_are_etcd_s() {
     };
     for line in [
         "X-Server-From: 1",
-        "X-Server-Version: 3.7.1",
+        "X-Server-Version: 3.7.5",
         "X-Min-Cluster-Version: 3.0.0",
         "X-Etcd-Cluster-Id: c1",
         "Content-Type: application/octet-stream",

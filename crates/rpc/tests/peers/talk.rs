@@ -174,7 +174,7 @@ fn a_stream_begins_at_once_and_is_never_silent() {
     for (kind, beat) in [("msgapp", &[0][..]), ("message", &[0, 0, 0, 0, 0, 0, 0, 2, 8, 8])] {
         let (mut stream, head) = raw::open_stream(&node, 2, kind);
         assert!(head.starts_with("HTTP/1.1 200 OK\r\n"), "{head}");
-        for line in ["X-Server-Version: 3.7.1", "X-Etcd-Cluster-Id: c1", "Transfer-Encoding: chunked"] {
+        for line in ["X-Server-Version: 3.7.5", "X-Etcd-Cluster-Id: c1", "Transfer-Encoding: chunked"] {
             assert!(head.lines().any(|l| l.eq_ignore_ascii_case(line)), "{line} in {head}");
         }
         let begin = Instant::now();

@@ -243,7 +243,7 @@ fn the_end_of_a_downgrade_is_looked_for_as_often_as_the_settings_say() {
     let asked_in_20_seconds = |downgrade_check_ms| {
         let mut world = World::choosing(Choices { downgrade_check_ms, ..Choices::default() }, 1000, &[1, 2]);
         let leader = world.leader();
-        let versions = BTreeMap::from([(3 - leader, Some("3.7.1".to_owned()))]);
+        let versions = BTreeMap::from([(3 - leader, Some("3.7.5".to_owned()))]);
         world.node(leader).member.peer_versions(&versions);
         world.settle();
         let enable = pb::DowngradeRequest {
@@ -268,7 +268,7 @@ fn files_are_not_downgraded_while_the_log_behind_the_snapshot_needs_a_newer_vers
         let mut world = World::keeping(1000, &[1, 2]);
         let leader = world.leader();
         let stored = |world: &mut World| {
-            world.node(leader).member.peer_versions(&BTreeMap::from([(3 - leader, Some("3.7.1".to_owned()))]));
+            world.node(leader).member.peer_versions(&BTreeMap::from([(3 - leader, Some("3.7.5".to_owned()))]));
             world.settle();
             world.node(leader).member.applied().storage_version().map(str::to_owned)
         };
@@ -302,7 +302,7 @@ fn a_member_that_is_behind_does_not_say_that_a_downgrade_could_begin() {
     let mut world = World::new(&[1, 2, 3]);
     let leader = world.leader();
     let follower = if leader == 1 { 2 } else { 1 };
-    let versions = [1, 2, 3].into_iter().filter(|id| *id != leader).map(|id| (id, Some("3.7.1".to_owned())));
+    let versions = [1, 2, 3].into_iter().filter(|id| *id != leader).map(|id| (id, Some("3.7.5".to_owned())));
     world.node(leader).member.peer_versions(&versions.collect());
     world.pass(200);
     let downgrade = |action: pb::downgrade_request::DowngradeAction| {

@@ -765,7 +765,7 @@ impl World {
             let runs = self.nodes.get(&peer).is_some_and(|node| node.process.is_some());
             runs && !self.net.is_cut(id, peer) && !self.net.is_cut(peer, id)
         };
-        let version = |m: &pb::Member| (m.id, answers(m.id).then(|| "3.7.1".to_owned()));
+        let version = |m: &pb::Member| (m.id, answers(m.id).then(|| "3.7.5".to_owned()));
         let versions = self.members.1.iter().filter(|m| m.id != id).map(version).collect();
         let life = self.nodes[&id].life;
         let delay = self.rng.below(20_000);
