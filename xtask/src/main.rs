@@ -85,7 +85,7 @@ fn protos(check: bool) -> Result<()> {
     let scratch = std::env::temp_dir().join(format!("oxetcd-protos-{}", std::process::id()));
     std::fs::create_dir_all(&scratch)?;
     let mut config = prost_build::Config::new();
-    config.bytes(["."]).out_dir(&scratch);
+    config.bytes(["."]).enable_type_names().out_dir(&scratch);
     config.compile_fds(fds)?;
     let outcome = install(&scratch, &root.join("crates/api/src/pb"), check);
     std::fs::remove_dir_all(&scratch)?;

@@ -6,6 +6,7 @@
 //! * [`recipes`] — the requests of locks and elections.
 //! * [`error`] — etcd's error table: code and text are API, clients match on them.
 //! * [`version`] — what this build says it is.
+//! * [`wire`] — protobuf decoding by Go's rules, for requests and log entries.
 
 pub mod error;
 pub mod identity;
@@ -13,5 +14,6 @@ pub mod pb;
 pub mod raft;
 pub mod recipes;
 pub mod version;
+pub mod wire;
 
 pub use error::{Code, Error};

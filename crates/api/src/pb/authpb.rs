@@ -4,6 +4,16 @@ pub struct UserAddOptions {
     #[prost(bool, tag = "1")]
     pub no_password: bool,
 }
+impl ::prost::Name for UserAddOptions {
+    const NAME: &'static str = "UserAddOptions";
+    const PACKAGE: &'static str = "authpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "authpb.UserAddOptions".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/authpb.UserAddOptions".into()
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct User {
     #[prost(bytes = "bytes", tag = "1")]
@@ -14,6 +24,16 @@ pub struct User {
     pub roles: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     #[prost(message, optional, tag = "4")]
     pub options: ::core::option::Option<UserAddOptions>,
+}
+impl ::prost::Name for User {
+    const NAME: &'static str = "User";
+    const PACKAGE: &'static str = "authpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "authpb.User".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/authpb.User".into()
+    }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Permission {
@@ -66,10 +86,30 @@ pub mod permission {
         }
     }
 }
+impl ::prost::Name for Permission {
+    const NAME: &'static str = "Permission";
+    const PACKAGE: &'static str = "authpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "authpb.Permission".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/authpb.Permission".into()
+    }
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Role {
     #[prost(bytes = "bytes", tag = "1")]
     pub name: ::prost::bytes::Bytes,
     #[prost(message, repeated, tag = "2")]
     pub key_permission: ::prost::alloc::vec::Vec<Permission>,
+}
+impl ::prost::Name for Role {
+    const NAME: &'static str = "Role";
+    const PACKAGE: &'static str = "authpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "authpb.Role".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/authpb.Role".into()
+    }
 }

@@ -7,6 +7,16 @@ pub struct RaftAttributes {
     #[prost(bool, tag = "2")]
     pub is_learner: bool,
 }
+impl ::prost::Name for RaftAttributes {
+    const NAME: &'static str = "RaftAttributes";
+    const PACKAGE: &'static str = "membershippb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "membershippb.RaftAttributes".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/membershippb.RaftAttributes".into()
+    }
+}
 /// @3.5
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Attributes {
@@ -14,6 +24,16 @@ pub struct Attributes {
     pub name: ::prost::alloc::string::String,
     #[prost(string, repeated, tag = "2")]
     pub client_urls: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+impl ::prost::Name for Attributes {
+    const NAME: &'static str = "Attributes";
+    const PACKAGE: &'static str = "membershippb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "membershippb.Attributes".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/membershippb.Attributes".into()
+    }
 }
 /// @3.5
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -25,11 +45,31 @@ pub struct Member {
     #[prost(message, optional, tag = "3")]
     pub member_attributes: ::core::option::Option<Attributes>,
 }
+impl ::prost::Name for Member {
+    const NAME: &'static str = "Member";
+    const PACKAGE: &'static str = "membershippb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "membershippb.Member".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/membershippb.Member".into()
+    }
+}
 /// @3.5
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClusterVersionSetRequest {
     #[prost(string, tag = "1")]
     pub ver: ::prost::alloc::string::String,
+}
+impl ::prost::Name for ClusterVersionSetRequest {
+    const NAME: &'static str = "ClusterVersionSetRequest";
+    const PACKAGE: &'static str = "membershippb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "membershippb.ClusterVersionSetRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/membershippb.ClusterVersionSetRequest".into()
+    }
 }
 /// @3.5
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -39,6 +79,16 @@ pub struct ClusterMemberAttrSetRequest {
     #[prost(message, optional, tag = "2")]
     pub member_attributes: ::core::option::Option<Attributes>,
 }
+impl ::prost::Name for ClusterMemberAttrSetRequest {
+    const NAME: &'static str = "ClusterMemberAttrSetRequest";
+    const PACKAGE: &'static str = "membershippb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "membershippb.ClusterMemberAttrSetRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/membershippb.ClusterMemberAttrSetRequest".into()
+    }
+}
 /// @3.5
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DowngradeInfoSetRequest {
@@ -46,4 +96,14 @@ pub struct DowngradeInfoSetRequest {
     pub enabled: bool,
     #[prost(string, tag = "2")]
     pub ver: ::prost::alloc::string::String,
+}
+impl ::prost::Name for DowngradeInfoSetRequest {
+    const NAME: &'static str = "DowngradeInfoSetRequest";
+    const PACKAGE: &'static str = "membershippb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "membershippb.DowngradeInfoSetRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/membershippb.DowngradeInfoSetRequest".into()
+    }
 }

@@ -10,6 +10,16 @@ pub struct Entry {
     #[prost(bytes = "bytes", optional, tag = "4")]
     pub data: ::core::option::Option<::prost::bytes::Bytes>,
 }
+impl ::prost::Name for Entry {
+    const NAME: &'static str = "Entry";
+    const PACKAGE: &'static str = "raftpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "raftpb.Entry".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/raftpb.Entry".into()
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotMetadata {
     #[prost(message, optional, tag = "1")]
@@ -19,12 +29,32 @@ pub struct SnapshotMetadata {
     #[prost(uint64, optional, tag = "3")]
     pub term: ::core::option::Option<u64>,
 }
+impl ::prost::Name for SnapshotMetadata {
+    const NAME: &'static str = "SnapshotMetadata";
+    const PACKAGE: &'static str = "raftpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "raftpb.SnapshotMetadata".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/raftpb.SnapshotMetadata".into()
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Snapshot {
     #[prost(bytes = "bytes", optional, tag = "1")]
     pub data: ::core::option::Option<::prost::bytes::Bytes>,
     #[prost(message, optional, tag = "2")]
     pub metadata: ::core::option::Option<SnapshotMetadata>,
+}
+impl ::prost::Name for Snapshot {
+    const NAME: &'static str = "Snapshot";
+    const PACKAGE: &'static str = "raftpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "raftpb.Snapshot".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/raftpb.Snapshot".into()
+    }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Message {
@@ -57,6 +87,16 @@ pub struct Message {
     #[prost(message, repeated, tag = "14")]
     pub responses: ::prost::alloc::vec::Vec<Message>,
 }
+impl ::prost::Name for Message {
+    const NAME: &'static str = "Message";
+    const PACKAGE: &'static str = "raftpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "raftpb.Message".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/raftpb.Message".into()
+    }
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HardState {
     #[prost(uint64, optional, tag = "1")]
@@ -65,6 +105,16 @@ pub struct HardState {
     pub vote: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "3")]
     pub commit: ::core::option::Option<u64>,
+}
+impl ::prost::Name for HardState {
+    const NAME: &'static str = "HardState";
+    const PACKAGE: &'static str = "raftpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "raftpb.HardState".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/raftpb.HardState".into()
+    }
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfState {
@@ -79,6 +129,16 @@ pub struct ConfState {
     #[prost(bool, optional, tag = "5")]
     pub auto_leave: ::core::option::Option<bool>,
 }
+impl ::prost::Name for ConfState {
+    const NAME: &'static str = "ConfState";
+    const PACKAGE: &'static str = "raftpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "raftpb.ConfState".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/raftpb.ConfState".into()
+    }
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfChange {
     #[prost(enumeration = "ConfChangeType", optional, tag = "2")]
@@ -90,12 +150,32 @@ pub struct ConfChange {
     #[prost(uint64, optional, tag = "1")]
     pub id: ::core::option::Option<u64>,
 }
+impl ::prost::Name for ConfChange {
+    const NAME: &'static str = "ConfChange";
+    const PACKAGE: &'static str = "raftpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "raftpb.ConfChange".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/raftpb.ConfChange".into()
+    }
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ConfChangeSingle {
     #[prost(enumeration = "ConfChangeType", optional, tag = "1")]
     pub r#type: ::core::option::Option<i32>,
     #[prost(uint64, optional, tag = "2")]
     pub node_id: ::core::option::Option<u64>,
+}
+impl ::prost::Name for ConfChangeSingle {
+    const NAME: &'static str = "ConfChangeSingle";
+    const PACKAGE: &'static str = "raftpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "raftpb.ConfChangeSingle".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/raftpb.ConfChangeSingle".into()
+    }
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ConfChangeV2 {
@@ -105,6 +185,16 @@ pub struct ConfChangeV2 {
     pub changes: ::prost::alloc::vec::Vec<ConfChangeSingle>,
     #[prost(bytes = "bytes", optional, tag = "3")]
     pub context: ::core::option::Option<::prost::bytes::Bytes>,
+}
+impl ::prost::Name for ConfChangeV2 {
+    const NAME: &'static str = "ConfChangeV2";
+    const PACKAGE: &'static str = "raftpb";
+    fn full_name() -> ::prost::alloc::string::String {
+        "raftpb.ConfChangeV2".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/raftpb.ConfChangeV2".into()
+    }
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
