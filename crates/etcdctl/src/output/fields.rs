@@ -195,7 +195,6 @@ impl Lines {
         self.line("Leader", s.leader);
         self.line("IsLearner", s.is_learner);
         self.line("RaftIndex", s.raft_index);
-        self.line("RaftTerm", s.raft_term);
         self.line("RaftAppliedIndex", s.raft_applied_index);
         self.line("Errors", format!("[{}]", s.errors.join(" ")));
         self.line("Endpoint", go::quote(endpoint));
