@@ -71,6 +71,7 @@ pub const MUTANTS: &[(&str, &str)] = &[
     ("silenceCountsAsSame", "a member that tells no hash is taken to hold the same"),
     ("strayMessageTaken", "a member takes a message that is for another"),
     ("readAtRestWithPeers", "an idle leader answers reads by itself, as if it were the only member"),
+    ("soleVoterIsAnother", "a removed leader answers reads by itself because a single voter remains"),
     ("openedPagesNameSyncSkipped", "the name of a page store that a killed process left is not synced"),
 ];
 

@@ -188,7 +188,8 @@ impl<T> Member<T> {
 
     /// Whether others belong to the cluster, as of the newest applied entry.
     pub fn has_peers(&self) -> bool {
-        !self.is_alone()
+        let conf = self.applied.conf_state();
+        conf.voters.iter().chain(&conf.learners).any(|id| *id != self.member_id)
     }
 
     /// Whether this member is a learner, as of the newest applied entry.
@@ -203,9 +204,15 @@ impl<T> Member<T> {
         is_alone && self.leads.is_some() && !self.stopping && self.applied.index() == self.raft.last_index()
     }
 
+    /// Returns whether this member is the only member of its cluster, as of the newest applied entry.
+    ///
+    /// A leader that has removed itself from a two-member cluster also sees a single voter, but that voter is the other
+    /// member, which can elect itself and accept writes.
     pub(super) fn is_alone(&self) -> bool {
         let conf = self.applied.conf_state();
-        conf.voters.len() + conf.learners.len() <= 1
+        let is_sole_voter =
+            conf.voters == [self.member_id] || failpoint::mutant!("soleVoterIsAnother") && conf.voters.len() == 1;
+        is_sole_voter && conf.learners.is_empty()
     }
 
     /// Whether this member has known no leader for an election timeout: it does not serve what needs one.

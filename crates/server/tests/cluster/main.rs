@@ -422,3 +422,22 @@ fn only_a_sole_member_that_has_applied_its_log_needs_no_read_index() {
     one.settle();
     assert!(one.node(1).member.is_alone_and_current());
 }
+
+#[test]
+fn removed_leader_does_not_answer_linearizable_reads_by_itself() {
+    let mut world = World::new(&[1, 2]);
+    let old = world.leader();
+    let new = 3 - old;
+    world.pass(6000);
+    world.connect_all();
+    world.answer(old, Request::MemberRemove(pb::MemberRemoveRequest { id: old })).unwrap();
+    world.cut.insert(old);
+    assert_eq!(world.leader(), new);
+    world.put(new, "k");
+
+    assert!(!world.node(old).member.is_alone_and_current());
+    let ticket = world.ask(old, range("k", false));
+    world.pass(10_000);
+    assert!(!world.reads.contains_key(&ticket) && world.answers[&ticket].is_err());
+    assert!(world.node(new).member.is_alone_and_current());
+}

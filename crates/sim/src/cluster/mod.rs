@@ -93,6 +93,8 @@ pub struct Report {
     /// Reads that had to see all that was told before them, and those of them that did not go through the core.
     pub linearizable_reads: u64,
     pub reads_at_rest: u64,
+    /// Leaders that removed themselves from a cluster of two voters.
+    pub leaders_removed_from_pairs: u64,
     /// Responses that told watchers of progress, and events that took the last place of an outbox.
     pub bookmarks: u64,
     pub full_outboxes: u64,
@@ -318,6 +320,7 @@ impl Report {
             ("learners promoted", self.promoted),
             ("members joined", self.joined),
             ("members retired", self.retired),
+            ("leaders removed from a cluster of two voters", self.leaders_removed_from_pairs),
             ("watch events checked", self.watched),
             ("watch gaps", self.gaps),
             ("watches overtaken by a compaction", self.overtaken_watches),

@@ -11,6 +11,10 @@ use server::Request;
 /// More members than this are not wanted.
 const MEMBERS_MAX: usize = 5;
 
+/// How long a removed member keeps running. The server waits one second and then drains its connections, which is
+/// longer than an election can take with a short `--election-timeout`.
+const EXIT_DELAY_US: u64 = 4_000_000;
+
 impl World {
     /// A change, now and then; and whoever belongs to the cluster is switched on, whoever does not, off.
     pub(super) fn operate(&mut self) -> Result<(), String> {
@@ -29,15 +33,18 @@ impl World {
         let at = ids[self.rng.below(ids.len() as u64) as usize];
         let members = &self.members.1;
         let learner = members.iter().find(|m| m.is_learner).map(|m| m.id);
+        // A cluster that may shrink to one voter is kept small, so that it often does.
+        let members_max = if self.plan.shrink_to_one { 2 } else { MEMBERS_MAX };
         let request = match (self.rng.below(3), learner) {
             (0, Some(id)) => Request::MemberPromote(pb::MemberPromoteRequest { id }),
-            (0..=1, _) if members.len() < MEMBERS_MAX => self.addition(),
-            _ if members.len() > 2 => {
+            (0..=1, _) if members.len() < members_max => self.addition(),
+            _ if members.len() > 2 || members.len() == 2 && self.plan.shrink_to_one => {
                 let it = &members[self.rng.below(members.len() as u64) as usize];
                 // Of two voters none: whoever is left and crashes before it has heard that the other one's removal is committed
                 // needs that one's vote, and it is gone. So says the protocol; etcd, too, is stuck then.
                 let voters = members.iter().filter(|m| !m.is_learner).count();
-                if voters <= 2 && !it.is_learner {
+                let voters_min = if self.plan.shrink_to_one { 1 } else { 2 };
+                if voters <= voters_min && !it.is_learner {
                     return Ok(());
                 }
                 Request::MemberRemove(pb::MemberRemoveRequest { id: it.id })
@@ -118,7 +125,8 @@ impl World {
         if members.is_empty() {
             return Ok(());
         }
-        let strangers: Vec<u64> = self.nodes.keys().filter(|id| !members.contains(id)).copied().collect();
+        let is_stranger = |id: &u64| !members.contains(id) && !self.exiting.contains(id);
+        let strangers: Vec<u64> = self.nodes.keys().copied().filter(is_stranger).collect();
         // Who was just added may not know it yet, but he is in the list; who is not, was removed.
         strangers.into_iter().for_each(|id| self.retire(id));
         members.into_iter().try_for_each(|id| self.enlist(id))
@@ -132,6 +140,15 @@ impl World {
         while let Some(client) = streams.leave(&mut self.rng) {
             let to = others[self.rng.below(others.len() as u64) as usize];
             self.welcome(from, to, client);
+        }
+    }
+
+    /// A member has applied its own removal. As in the server, it keeps serving clients and peers until it exits.
+    pub(super) fn begin_exit(&mut self, id: u64) {
+        if self.exiting.insert(id) {
+            let voters = self.members.1.iter().filter(|m| !m.is_learner).count();
+            self.report.leaders_removed_from_pairs += u64::from(voters == 1 && self.nodes[&id].leader() == id);
+            self.queue.after(EXIT_DELAY_US, Event::Exit(id));
         }
     }
 

@@ -67,6 +67,9 @@ pub struct Plan {
     pub asks: u64,
     /// Members are added, promoted and removed.
     pub reconfigure: bool,
+    /// A cluster of two voters may lose one of them. That is safe only without faults and message loss: the remaining
+    /// voter needs the removed one's vote until it learns that the removal is committed.
+    pub shrink_to_one: bool,
     pub move_leader: bool,
     /// Of a hundred client operations.
     pub defragments: u64,
@@ -144,6 +147,7 @@ impl Plan {
             ask_every_us: [3_000, 10_000, 40_000][rng.below(3) as usize],
             asks: 1000 + rng.below(1000),
             reconfigure: rng.one_in(3),
+            shrink_to_one: false,
             move_leader: rng.one_in(3),
             defragments: 1,
             images: rng.below(2),
@@ -209,6 +213,18 @@ impl Plan {
         plan.keys_at_once = [usize::MAX, 1, 2, 5][more.below(4) as usize];
         plan.astray = if more.one_in(8) { 1 + more.below(50) } else { 0 };
         plan.segment_bytes = [8 << 10, 16 << 10, 16 << 10, 64 << 10][more.below(4) as usize];
+        if more.one_in(25) {
+            plan.allow_shrinking_to_one();
+        }
         plan
+    }
+
+    /// Starts with two voters and lets the operator remove either, on a network that loses nothing.
+    pub fn allow_shrinking_to_one(&mut self) {
+        (self.members, self.reconfigure, self.shrink_to_one) = (2, true, true);
+        self.faults.clear();
+        (self.lost, self.late, self.slow_link) = (0, 0, 1);
+        // Members refuse reconfiguration during their first five seconds, so the clients must last longer than that.
+        self.ask_every_us = 40_000;
     }
 }

@@ -31,7 +31,7 @@ fn bare(plan: &mut Plan) {
     plan.fault_every_us = 1_000_000;
     plan.fault_lasts_us = 3_000_000;
     plan.ask_every_us = 10_000;
-    plan.reconfigure = false;
+    (plan.reconfigure, plan.shrink_to_one) = (false, false);
     plan.move_leader = false;
     (plan.quota, plan.auto_compaction_ms, plan.corrupt) = (0, 0, false);
     (plan.auth, plan.downgrade, plan.roam, plan.readdress) = (false, false, false, false);
@@ -217,6 +217,15 @@ pub const SCENARIOS: &[Scenario] = &[
             plan.asks = 4000;
         },
         happened: |report| report.carried.late.min(report.leaders - 1),
+    },
+    Scenario {
+        name: "r10_the_leader_of_two_voters_is_removed",
+        bug: "the removed leader saw a single voter, skipped ReadIndex and served stale reads",
+        shape: |plan| {
+            bare(plan);
+            plan.allow_shrinking_to_one();
+        },
+        happened: |report| report.leaders_removed_from_pairs,
     },
     Scenario {
         name: "t09_one_member_loses_power",

@@ -51,6 +51,8 @@ pub enum Event {
     Ask,
     /// An operator goes on with putting another member into the place of one whose data rotted.
     Replace(u64),
+    /// The process of a removed member exits.
+    Exit(u64),
     /// An operator changes the cluster.
     Operate,
     /// Something breaks; something mends.
@@ -105,6 +107,8 @@ pub struct World {
     pub(super) nodes: BTreeMap<u64, Node>,
     /// Members that were removed, and are gone.
     pub(super) retired: BTreeSet<u64>,
+    /// Members that have applied their own removal. They run until their [`Event::Exit`].
+    pub(super) exiting: BTreeSet<u64>,
     /// Members at the last entry.
     pub(super) members: (u64, Vec<pb::Member>),
     pub(super) history: History,
@@ -139,6 +143,7 @@ impl World {
             net,
             nodes: BTreeMap::new(),
             retired: BTreeSet::new(),
+            exiting: BTreeSet::new(),
             members: (0, Vec::new()),
             history: History::default(),
             terms: Terms::default(),
@@ -240,6 +245,10 @@ impl World {
                 Ok(())
             }
             Event::GiveUp(call) => self.give_up(call),
+            Event::Exit(id) => {
+                self.retire(id);
+                Ok(())
+            }
             Event::Operate => self.operate(),
             Event::Replace(id) => self.replace(id),
             Event::Fault => self.fault(),
@@ -608,7 +617,7 @@ impl World {
             }
             Output::Removed => {
                 self.say(|| format!("{id:x}: was removed"));
-                self.retire(id);
+                self.begin_exit(id);
                 Ok(())
             }
             Output::Note(text) => {
