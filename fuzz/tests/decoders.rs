@@ -61,6 +61,7 @@ const LIBRARIES: [&str; 14] = [
 /// Found by the rule, and no way for bytes from outside.
 const EXCEPTIONS: &[(&str, &str)] = &[
     ("raft/raw_node.rs::read_index", "the bytes are this member's own context"),
+    ("rpc/gateway/json.rs::dynamic_response", "the bytes are a response that this member encoded"),
     ("bolt/node.rs::words", "writes"),
     ("store/applied.rs::load_all", "puts an order to calls of load_at"),
     ("store/watch/burst.rs::to_vec", "the bytes are those that its own encoder wrote, and were only in memory"),

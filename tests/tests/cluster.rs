@@ -284,6 +284,26 @@ async fn a_snapshot_without_its_database_harms_nobody() {
     }
 }
 
+#[tokio::test]
+async fn a_garbage_proposal_is_dropped() {
+    let folder = TempDir::for_cluster("msgprop");
+    let mut seats = Seats::found(&[our_etcd(), our_etcd()], folder.path(), &[]);
+    let leader = seats.leader().await;
+    let header = seats.status(leader).await.expect("the leader's status").header.expect("a header");
+    let message = raftpb::Message {
+        r#type: Some(raftpb::MessageType::MsgProp as i32),
+        from: Some(seats.id(1 - leader).await),
+        to: Some(header.member_id),
+        entries: vec![raftpb::Entry { data: Some(b"garbage".as_slice().into()), ..Default::default() }],
+        ..Default::default()
+    };
+    let address = seats.launch(leader).peer_url().replace("http://", "");
+    exchange_bytes(&address, &pipeline(header.cluster_id, &address, &message));
+    let dropped = seats.server(leader).wait_for_log("dropped Raft message with an invalid entry", PATIENCE);
+    assert!(dropped, "{}", seats.logs());
+    seats.agree().await;
+}
+
 /// Who asks a member while it comes up hears nothing of the past: neither that nobody needs a password yet, nor old values.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_was_away_answers_when_it_has_caught_up() {

@@ -1,6 +1,7 @@
 //! One call: an endpoint, metadata, a deadline, and another attempt where that is safe.
 
 use crate::cause::{Cause, Failure, Failures};
+use crate::codec::Codec;
 use crate::config::{Config, Observer};
 use crate::dial::{Link, Spent};
 use crate::error::{Error, rpc_text};
@@ -9,9 +10,9 @@ use crate::pool::{Pool, within};
 use crate::settle::{Failed, is_unsent, settle};
 use crate::speaker::Speaker;
 use api::pb::etcdserverpb as pb;
+use api::wire::Message;
 use bytes::Bytes;
 use http::uri::PathAndQuery;
-use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -20,7 +21,6 @@ use tonic::client::Grpc;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
-use tonic_prost::ProstCodec;
 
 /// How often a call is sent again at most, and the wait between rounds (clientv3's defaults).
 const ATTEMPTS_MAX: usize = 100;
@@ -287,8 +287,8 @@ impl Client {
     /// The server's, or that the deadline passed.
     pub async fn unary<Q, R>(&self, method: Method, request: Q) -> Result<R, Error>
     where
-        Q: Message + Clone + 'static,
-        R: Message + Default + 'static,
+        Q: Message + Clone,
+        R: Message,
     {
         let mut refused = 0;
         loop {
@@ -314,8 +314,8 @@ impl Client {
 
     async fn attempts<Q, R>(&self, method: Method, request: Q) -> Result<R, Error>
     where
-        Q: Message + Clone + 'static,
-        R: Message + Default + 'static,
+        Q: Message + Clone,
+        R: Message,
     {
         let (mut attempt, mut leaderless) = (0, 0);
         loop {
@@ -375,8 +375,8 @@ impl Client {
 
     async fn attempt<Q, R>(&self, method: Method, request: Q) -> Result<R, Failed>
     where
-        Q: Message + 'static,
-        R: Message + Default + 'static,
+        Q: Message,
+        R: Message,
     {
         let link = self.link().await.map_err(Failed::unconnected)?;
         let bytes = request.encoded_len();
@@ -385,7 +385,7 @@ impl Client {
             let mut grpc = self.grpc(&link);
             grpc.ready().await.map_err(|_| Status::from_error(Box::new(Spent)))?;
             let path = PathAndQuery::from_static(method.path);
-            grpc.unary(self.request(request)?, path, ProstCodec::<Q, R>::default()).await
+            grpc.unary(self.request(request)?, path, Codec::<Q, R>::default()).await
         };
         match within(self.deadline, call).await {
             Some(Ok(response)) => Ok(response.into_inner()),
@@ -400,8 +400,8 @@ impl Client {
     /// The server's, or that the deadline passed.
     pub async fn server_stream<Q, R>(&self, method: Method, request: Q) -> Result<Stream<R>, Error>
     where
-        Q: Message + Clone + 'static,
-        R: Message + Default + 'static,
+        Q: Message + Clone,
+        R: Message,
     {
         let (mut attempt, mut refused) = (0, 0);
         loop {
@@ -431,8 +431,8 @@ impl Client {
         requests: impl Items<Item = Q> + Send + 'static,
     ) -> Result<Stream<R>, Error>
     where
-        Q: Message + 'static,
-        R: Message + Default + 'static,
+        Q: Message,
+        R: Message,
     {
         self.open(method, requests).await.map_err(Error::from)
     }
@@ -443,15 +443,15 @@ impl Client {
         requests: impl Items<Item = Q> + Send + 'static,
     ) -> Result<Stream<R>, Failed>
     where
-        Q: Message + 'static,
-        R: Message + Default + 'static,
+        Q: Message,
+        R: Message,
     {
         let link = self.link().await.map_err(Failed::unconnected)?;
         let call = async {
             let mut grpc = self.grpc(&link);
             grpc.ready().await.map_err(|_| Status::from_error(Box::new(Spent)))?;
             let path = PathAndQuery::from_static(method.path);
-            grpc.streaming(self.request(requests)?, path, ProstCodec::<Q, R>::default()).await
+            grpc.streaming(self.request(requests)?, path, Codec::<Q, R>::default()).await
         };
         match within(self.deadline, call).await {
             Some(Ok(response)) => {

@@ -82,6 +82,7 @@ struct Readme;
 
 mod call;
 mod cause;
+mod codec;
 mod config;
 mod dial;
 pub mod dns;
@@ -109,6 +110,7 @@ pub use api::pb;
 pub use api::recipes::prefix_end;
 pub use call::{Attempt, Client, Method, Stream};
 pub use cause::{Cause, Failure, Failures};
+pub use codec::Codec;
 pub use config::{Address, Config, Demand, Observer};
 pub use error::Error;
 pub use lease::KeepAlive;

@@ -130,7 +130,8 @@ fn change(standing: &Standing, disable: bool, hash: impl FnOnce() -> Result<Byte
         return Ok(Change { records, was_enabled, revision });
     }
     let stored = get(&view, "authUsers", ROOT)?.unwrap_or_default();
-    let mut user = User::decode(stored).map_err(|e| Exit::error(format!("the user root can't be read: {e}")))?;
+    let mut user = api::wire::decode_stored::<User>(stored)
+        .map_err(|e| Exit::error(format!("the user root can't be read: {e}")))?;
     user.name = ROOT.into();
     user.password = hash()?;
     // A user without a password may not log in with one.

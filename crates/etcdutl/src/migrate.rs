@@ -4,14 +4,12 @@
 //! down one minor at a time; it goes down only where the log holds nothing that the older version can't read.
 
 use crate::{file, log};
-use api::pb::etcdserverpb::InternalRaftRequest;
 use api::raft::{Entry, EntryKind};
 use api::version::Version;
 use bolt::{Db, Fill, View};
 use cobra::{Call, Exit, Flag, Kind};
 use disk::RealDisk;
 use go::log_string;
-use prost::Message as _;
 use std::path::Path;
 use wal::Wal;
 
@@ -123,7 +121,7 @@ pub fn needed_by_entry(entry: &Entry) -> Result<Option<Version>, String> {
         return Ok(None);
     }
     let failed = |why: &dyn std::fmt::Display| format!("failed to read wal: entry {}: {why}", entry.index);
-    let request = InternalRaftRequest::decode(entry.data.clone()).map_err(|e| failed(&e))?;
+    let request = api::wire::decode_entry(&entry.data).map_err(|e| failed(&e))?;
     let Some(mark) = request.downgrade_version_test else { return Ok(None) };
     let version = Version::parse(&mark.ver).ok_or_else(|| failed(&format!("{:?} is no version", mark.ver)))?;
     Ok(Some(version.max(minor(3, 6))))

@@ -9,7 +9,6 @@ use crate::services::{Services, status, unexpected};
 use crate::streams::{count_failure, malformed, unreadable};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use prost::Message as _;
 use server::{Request, Response};
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -63,7 +62,7 @@ fn ask<M: Member>(
 
 fn read(message: Result<Option<Bytes>, Unread>) -> Result<Option<pb::LeaseKeepAliveRequest>, Status> {
     let message = message.map_err(unreadable)?;
-    message.map(pb::LeaseKeepAliveRequest::decode).transpose().map_err(|e| malformed(&e))
+    message.map(api::wire::decode).transpose().map_err(|e| malformed(&e))
 }
 
 /// Reads on until either side ends.

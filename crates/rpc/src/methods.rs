@@ -5,8 +5,8 @@ use crate::backend::{Caller, Member};
 use crate::messages::Messages;
 use crate::services::{Services, unexpected};
 use api::pb::{etcdserverpb as pb, grpc_health_v1 as health, v3electionpb as elect, v3lockpb as lock};
+use api::wire::{self, DecodeError};
 use bytes::Bytes;
-use prost::{DecodeError, Message as _};
 use server::{Request, Response};
 use std::pin::Pin;
 use tonic::Status;
@@ -89,7 +89,7 @@ macro_rules! asked {
             stringify!($name),
             Access::Table,
             Kind::Asked(Asked {
-                decode: |bytes| pb::$request::decode(bytes).map(Request::$name),
+                decode: |bytes| wire::decode::<pb::$request>(bytes).map(Request::$name),
                 encode: |response, gzip| match response {
                     Response::$name(response) => Body::of(&response, gzip),
                     other => Err(unexpected(&other)),
@@ -103,7 +103,7 @@ macro_rules! served {
     ($request:ty, $method:ident) => {
         Kind::Served(|services, caller, bytes, gzip| {
             // From a slice, so that its fields are copied: whoever waits for a lock must not keep a whole frame.
-            let request = <$request>::decode(&bytes[..])?;
+            let request = wire::decode::<$request>(&bytes[..])?;
             let services = services.clone();
             Ok(Box::pin(async move { frame(&services.$method(&caller, request).await?, gzip) }))
         })
@@ -113,7 +113,7 @@ macro_rules! served {
 macro_rules! many {
     ($request:ty, $method:ident) => {
         Kind::Many(|services, caller, bytes, terms| {
-            <$request>::decode(bytes).map(|request| services.$method(caller, request, terms))
+            wire::decode::<$request>(bytes).map(|request| services.$method(caller, request, terms))
         })
     };
 }
@@ -144,7 +144,7 @@ impl<M: Member> Service<M> {
             "Range",
             Access::Table,
             Kind::Asked(Asked {
-                decode: |bytes| pb::RangeRequest::decode(bytes).map(Request::Range),
+                decode: |bytes| wire::decode(bytes).map(Request::Range),
                 encode: |response, gzip| match response {
                     Response::Range(response) => Body::of(&response, gzip),
                     Response::LargeRange(encoded) => Body::of_encoded(encoded, gzip),
@@ -189,7 +189,7 @@ impl<M: Member> Service<M> {
             "HashKV",
             Access::Table,
             Kind::Asked(Asked {
-                decode: |bytes| pb::HashKvRequest::decode(bytes).map(Request::HashKv),
+                decode: |bytes| wire::decode(bytes).map(Request::HashKv),
                 encode: |response, gzip| match response {
                     Response::HashKv(response) => Body::of(&response, gzip),
                     other => Err(unexpected(&other)),

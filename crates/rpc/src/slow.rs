@@ -3,8 +3,8 @@
 
 use crate::metrics::calls::Counted;
 use api::pb::etcdserverpb as pb;
+use api::wire;
 use bytes::Bytes;
-use prost::Message as _;
 use server::Response;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
@@ -117,7 +117,8 @@ fn figures(method: &str, request: &Bytes, answered: Answered) -> Figures {
     let bytes = |len: usize| i64::try_from(len).unwrap_or(i64::MAX);
     let of = |asked, found, content| Figures { asked, bytes: bytes(request.len()), found, content };
     if method == "/etcdserverpb.KV/Txn" {
-        return pb::TxnRequest::decode(request.clone()).map_or_else(|_| unknown(), |r| txn_figures(&r, answered));
+        return wire::decode::<pb::TxnRequest>(request.clone())
+            .map_or_else(|_| unknown(), |r| txn_figures(&r, answered));
     }
     let found = answered.count();
     shown(method, request).map_or_else(unknown, |content| of(i64::from(method.ends_with("Put")), found, content))
@@ -126,10 +127,12 @@ fn figures(method: &str, request: &Bytes, answered: Answered) -> Figures {
 /// What is shown of a request; `None` of one that is none of the store's.
 fn shown(method: &str, request: &Bytes) -> Option<String> {
     match method {
-        "/etcdserverpb.KV/Range" => pb::RangeRequest::decode(request.clone()).map(|r| range_text(&r)),
-        "/etcdserverpb.KV/Put" => pb::PutRequest::decode(request.clone()).map(|r| put_text(&r)),
-        "/etcdserverpb.KV/DeleteRange" => pb::DeleteRangeRequest::decode(request.clone()).map(|r| delete_text(&r)),
-        "/etcdserverpb.KV/Txn" => pb::TxnRequest::decode(request.clone()).map(|r| txn_text(&r)),
+        "/etcdserverpb.KV/Range" => wire::decode::<pb::RangeRequest>(request.clone()).map(|r| range_text(&r)),
+        "/etcdserverpb.KV/Put" => wire::decode::<pb::PutRequest>(request.clone()).map(|r| put_text(&r)),
+        "/etcdserverpb.KV/DeleteRange" => {
+            wire::decode::<pb::DeleteRangeRequest>(request.clone()).map(|r| delete_text(&r))
+        }
+        "/etcdserverpb.KV/Txn" => wire::decode::<pb::TxnRequest>(request.clone()).map(|r| txn_text(&r)),
         _ => return None,
     }
     .ok()
@@ -250,9 +253,23 @@ fn delete_text(r: &pb::DeleteRangeRequest) -> String {
 
 /// A transaction as etcd's log shows it: without values.
 pub fn txn_text(r: &pb::TxnRequest) -> String {
-    let compares: Vec<String> = r.compare.iter().map(compare_text).collect();
-    let ops = |ops: &[pb::RequestOp]| ops.iter().map(op_text).collect::<Vec<_>>().join(" ");
-    format!("compare:<{}> success:<{}> failure:<{}>", compares.join(" "), ops(&r.success), ops(&r.failure))
+    let mut text = String::new();
+    write_txn(r, &mut text);
+    text
+}
+
+/// Appends to one buffer, so that the cost does not grow with the depth of nested transactions.
+fn write_txn(r: &pb::TxnRequest, out: &mut String) {
+    out.push_str("compare:<");
+    out.push_str(&r.compare.iter().map(compare_text).collect::<Vec<_>>().join(" "));
+    for (opening, ops) in [("> success:<", &r.success), ("> failure:<", &r.failure)] {
+        out.push_str(opening);
+        for (n, op) in ops.iter().enumerate() {
+            out.push_str(if n > 0 { " " } else { "" });
+            write_op(op, out);
+        }
+    }
+    out.push('>');
 }
 
 fn compare_text(c: &pb::Compare) -> String {
@@ -272,20 +289,25 @@ fn compare_text(c: &pb::Compare) -> String {
     text.bytes("range_end", &c.range_end).0
 }
 
-fn op_text(op: &pb::RequestOp) -> String {
+fn write_op(op: &pb::RequestOp, out: &mut String) {
     use pb::request_op::Request;
     match &op.request {
-        Some(Request::RequestRange(r)) => format!("request_range:<{}>", range_text(r)),
-        Some(Request::RequestPut(r)) => format!("request_put:<{}>", put_text(r)),
-        Some(Request::RequestDeleteRange(r)) => format!("request_delete_range:<{}>", delete_text(r)),
-        Some(Request::RequestTxn(r)) => format!("request_txn:<{}>", txn_text(r)),
-        None => String::new(),
+        Some(Request::RequestRange(r)) => out.push_str(&format!("request_range:<{}>", range_text(r))),
+        Some(Request::RequestPut(r)) => out.push_str(&format!("request_put:<{}>", put_text(r))),
+        Some(Request::RequestDeleteRange(r)) => out.push_str(&format!("request_delete_range:<{}>", delete_text(r))),
+        Some(Request::RequestTxn(r)) => {
+            out.push_str("request_txn:<");
+            write_txn(r, out);
+            out.push('>');
+        }
+        None => {}
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prost::Message as _;
 
     #[test]
     fn requests_are_shown_as_in_etcds_log_and_without_values() {

@@ -6,8 +6,8 @@ use crate::courtesy::PIECE;
 use crate::messages::{Messages, PREFIX, Unread};
 use crate::services::status;
 use api::pb::etcdserverpb as pb;
+use api::wire::DecodeError;
 use bytes::Bytes;
-use prost::{DecodeError, Message as _};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -215,7 +215,10 @@ pub(crate) async fn forward(
         };
         // From a slice, so that its fields are copied: watchers keep them, and must not keep a whole frame.
         let request = message.and_then(|message| {
-            message.map(|bytes| pb::WatchRequest::decode(&bytes[..])).transpose().map_err(|e| malformed(&e))
+            message
+                .map(|bytes| api::wire::decode::<pb::WatchRequest>(&bytes[..]))
+                .transpose()
+                .map_err(|e| malformed(&e))
         });
         match request {
             Ok(Some(request)) => {

@@ -9,11 +9,10 @@ use crate::members::{ChangeContext, Downgrade, Member};
 use crate::spans::{End, Spans};
 use crate::store::Store;
 use crate::tree::Tree;
-use crate::{Error, Event, History as _, Prev, schema, validate};
+use crate::{Error, Event, History as _, Prev, entry, schema, validate};
 use api::pb::mvccpb::KeyValue;
 use api::pb::{etcdserverpb as pb, leasepb};
-use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind};
-use api::version::Version;
+use api::raft::{ConfChange, ConfChangeKind, Entry};
 use bytes::Bytes;
 use pb::request_op::Request as Op;
 use pb::response_op::Response as Answer;
@@ -215,35 +214,33 @@ impl Store {
             let effects = vec![Effect::EmptyEntry { term: entry.term }];
             return Ok(Some(Applying { deleted: 0, request_id: None, reply: Ok(Reply::Empty), effects }));
         }
-        let request = decode(entry)?;
+        // The backend already reflects this entry, so its contents do not matter and no client waits for it.
+        if old {
+            return Ok(Some(Applying { deleted: 0, request_id: None, reply: Ok(Reply::Empty), effects: Vec::new() }));
+        }
+        let request = entry::request(entry).map_err(|e| e.in_log(entry))?;
         let id = request.header.as_ref().map_or(request.id, |h| if request.id != 0 { request.id } else { h.id });
         self.is_awaited = is_awaited(id);
         let mut effects = Vec::new();
-        let reply = match old {
-            true => Ok(Reply::Empty),
-            false => {
-                let before = std::mem::replace(&mut self.s.term, entry.term);
-                let kind = Kind::of(&request);
-                let reply = match self.dispatch(request, entry.index, &mut effects) {
-                    Ok(Doing::Deletes(deletion)) => {
-                        let is_long = deletion.keys.len() > deletion.step(keys_max);
-                        let (index, term) = (entry.index, entry.term);
-                        self.half = Some(Half { deletion, index, term, request_id: id, kind });
-                        if is_long {
-                            // What was done before it can be published first.
-                            self.s.term = before;
-                            return Ok(None);
-                        }
-                        return self.go_on(keys_max);
-                    }
-                    Ok(Doing::Done(reply)) => Ok(*reply),
-                    Err(Error::Refused(e)) => Err(e),
-                    Err(fatal) => return Err(fatal),
-                };
-                self.counts.done(kind, reply.as_ref().map(drop));
-                reply
+        let before = std::mem::replace(&mut self.s.term, entry.term);
+        let kind = Kind::of(&request);
+        let reply = match self.dispatch(request, entry.index, &mut effects) {
+            Ok(Doing::Deletes(deletion)) => {
+                let is_long = deletion.keys.len() > deletion.step(keys_max);
+                let (index, term) = (entry.index, entry.term);
+                self.half = Some(Half { deletion, index, term, request_id: id, kind });
+                if is_long {
+                    // What was done before it can be published first.
+                    self.s.term = before;
+                    return Ok(None);
+                }
+                return self.go_on(keys_max);
             }
+            Ok(Doing::Done(reply)) => Ok(*reply),
+            Err(Error::Refused(e)) => Err(e),
+            Err(fatal) => return Err(fatal),
         };
+        self.counts.done(kind, reply.as_ref().map(drop));
         self.advance(entry, old);
         Ok(Some(Applying { deleted: 0, request_id: Some(id), reply, effects }))
     }
@@ -537,6 +534,10 @@ impl Store {
     }
 
     fn lease_grant(&mut self, r: &pb::LeaseGrantRequest, effects: &mut Vec<Effect>) -> Result<Reply, Error> {
+        // 0 means "no lease". A member replaces it before it proposes the grant (etcd `lessor.Grant`).
+        if r.id == 0 {
+            return Err(api::Error::LeaseNotFound.into());
+        }
         if r.ttl > LEASE_TTL_MAX {
             return Err(api::Error::LeaseTTLTooLarge.into());
         }
@@ -877,40 +878,5 @@ impl Writing<'_> {
             self.store.s.revision = self.main;
             self.store.record_change(self.main, self.events);
         }
-    }
-}
-
-/// Decodes a request; the v2 requests that 3.5 wrote become what they mean (raft-compat.md 3.4). A v3 request has a
-/// header; a v2 request names its method in field 2, which no v3 request has.
-fn decode(entry: &Entry) -> Result<pb::InternalRaftRequest, Error> {
-    let request = pb::InternalRaftRequest::decode(entry.data.clone());
-    match request {
-        Ok(r) if r.header.is_some() => Ok(r),
-        other => match (crate::v2::translate(&entry.data), other) {
-            (Some(translated), _) => Ok(translated),
-            (None, Ok(r)) if r.id != 0 => Ok(r),
-            _ => Err(Error::Fatal(format!("log entry {} holds a request that can't be read", entry.index))),
-        },
-    }
-}
-
-/// Whether a member of 3.5 wrote this in the form of etcd's v2, which Go 3.7 can't read.
-pub fn is_v2(entry: &Entry) -> bool {
-    let request = pb::InternalRaftRequest::decode(entry.data.clone());
-    let is_v3 = request.is_ok_and(|request| request.header.is_some());
-    entry.kind == EntryKind::Normal && !is_v3 && crate::v2::translate(&entry.data).is_some()
-}
-
-/// The oldest version that can apply an entry. By etcd's annotations only one request that a log may hold is younger than
-/// 3.5: a mark of 3.6, which may name a younger version still (etcd `wal/version.go`). `None`: what it names is no version.
-pub fn oldest_reader(entry: &Entry) -> Option<Version> {
-    let request = match entry.kind {
-        EntryKind::Normal => pb::InternalRaftRequest::decode(entry.data.clone()).unwrap_or_default(),
-        EntryKind::ConfChange | EntryKind::ConfChangeV2 => pb::InternalRaftRequest::default(),
-    };
-    let minor = |minor| Version { major: 3, minor, patch: 0 };
-    match request.downgrade_version_test {
-        None => Some(minor(5)),
-        Some(mark) => Version::parse(&mark.ver).map(|named| named.max(minor(6))),
     }
 }

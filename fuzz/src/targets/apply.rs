@@ -17,8 +17,9 @@ use store::Store;
 pub const ENTRIES: Target = Target {
     name: "entries",
     covers: &[
-        "store/apply.rs::decode",
-        "store/apply.rs::oldest_reader",
+        "store/entry.rs::request",
+        "store/entry.rs::check_entry",
+        "store/entry.rs::oldest_reader",
         "store/applied.rs::decode_kv",
         "store/auth/legacy.rs::base64",
     ],
@@ -30,7 +31,7 @@ pub const ENTRIES: Target = Target {
 
 pub const CONF_CHANGES: Target = Target {
     name: "conf-changes",
-    covers: &["store/apply.rs::apply_conf_change", "store/store.rs::json_value"],
+    covers: &["store/apply.rs::apply_conf_change", "store/entry.rs::check_conf_change", "store/store.rs::json_value"],
     shape: Shape::Proto(0),
     corpus: conf_change_corpus,
     run: conf_changes,
@@ -39,7 +40,7 @@ pub const CONF_CHANGES: Target = Target {
 
 pub const V2_ENTRIES: Target = Target {
     name: "v2-entries",
-    covers: &["store/v2.rs::parse", "store/v2.rs::translate", "store/apply.rs::is_v2"],
+    covers: &["store/v2.rs::parse", "store/v2.rs::translate", "store/entry.rs::is_v2"],
     shape: Shape::Proto(0),
     corpus: v2_corpus,
     run: v2_entries,
@@ -174,7 +175,10 @@ fn entries(input: &[u8]) -> bool {
     let mut store = Store::open(disk, Path::new(DB), store_options()).expect("a good file");
     let next = store.consistent_index() + 1;
     for index in next..next + 2 {
-        if named(store.apply(&entry(index, input.to_vec()))).is_none() {
+        let entry = entry(index, input.to_vec());
+        let applied = named(store.apply(&entry)).is_some();
+        assert_eq!(applied, named(store::check_entry(&entry)).is_some(), "check_entry and apply disagree");
+        if !applied {
             return false;
         }
     }
@@ -233,7 +237,10 @@ fn conf_changes(input: &[u8]) -> bool {
         let before = &conf_change_corpus()[usize::from(learner)];
         let before = Entry { index: 1, ..conf_entry(before.clone()) };
         store.apply_conf_change(&before).expect("a member");
-        understood |= named(store.apply_conf_change(&conf_entry(input.to_vec()))).is_some() && settle(&mut store);
+        let entry = conf_entry(input.to_vec());
+        let applied = named(store.apply_conf_change(&entry)).is_some();
+        assert!(applied || named(store::check_entry(&entry)).is_none(), "check_entry accepts what cannot be applied");
+        understood |= applied && settle(&mut store);
     }
     understood
 }

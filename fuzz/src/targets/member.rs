@@ -51,7 +51,12 @@ fn work((member, log): &mut Alive, now_ms: u64) -> Result<usize, String> {
 
 pub const REQUESTS: Target = Target {
     name: "requests",
-    covers: &["rpc/methods.rs::everywhere", "store/validate.rs::check_txn", "server/member/admit.rs::admit"],
+    covers: &[
+        "api/wire/normalize.rs::parse",
+        "rpc/methods.rs::everywhere",
+        "store/validate.rs::check_txn",
+        "server/member/admit.rs::admit",
+    ],
     shape: Shape::Proto(0),
     corpus: call_corpus,
     run: calls,

@@ -53,13 +53,10 @@ async fn malformed(side: &mut Side) {
     ];
     for (what, path, message) in cases {
         let answer = side.wire.bytes(path, Bytes::copy_from_slice(message), &[]).await;
-        // The decoders' own words differ; code and grpc's prefix do not.
+        // Go varies the space after `proto:` between builds, to keep callers from matching on the text.
         let text = match answer {
             Ok(_) => "accepted".to_owned(),
-            Err(e) => {
-                let prefix = e.message().starts_with("grpc: error unmarshalling request: ");
-                format!("{:?}, with grpc's prefix: {prefix}", e.code())
-            }
+            Err(e) => format!("{:?}: {}", e.code(), e.message().replace('\u{a0}', " ")),
         };
         side.write(what.into(), text, &[]);
     }

@@ -198,7 +198,7 @@ const BACKGROUND_NICE: i32 = 5;
 /// # Errors
 /// The operating system gave no thread.
 fn background(name: String, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
-    std::thread::Builder::new().name(name).spawn(move || {
+    thread(name).spawn(move || {
         // Linux: of this thread alone.
         if let Err(e) = rustix::process::nice(BACKGROUND_NICE) {
             tracing::debug!(error = %e, "background work keeps its priority");
@@ -207,13 +207,17 @@ fn background(name: String, work: impl FnOnce() + Send + 'static) -> io::Result<
     })
 }
 
+/// Returns a builder for a thread whose stack is large enough for the most deeply nested request.
+pub fn thread(name: String) -> std::thread::Builder {
+    std::thread::Builder::new().name(name).stack_size(api::wire::STACK_BYTES)
+}
+
 /// Starts a thread.
 ///
 /// # Errors
 /// The operating system gave none.
 fn spawn<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> Result<JoinHandle<T>, Fatal> {
-    let thread = std::thread::Builder::new().name(name.into()).spawn(work);
-    thread.map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))
+    thread(name.into()).spawn(work).map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))
 }
 
 /// Tells whoever waits that the member serves: the log line that scripts match, and systemd.

@@ -291,7 +291,7 @@ pub fn remove_socket(path: &Path) {
 
 /// A runtime of one thread.
 pub fn single_threaded() -> io::Result<Runtime> {
-    tokio::runtime::Builder::new_current_thread().enable_all().build()
+    tokio::runtime::Builder::new_current_thread().enable_all().thread_stack_size(api::wire::STACK_BYTES).build()
 }
 
 /// How many network threads this machine is given.
@@ -367,7 +367,7 @@ pub fn serve(
         dealt.push(deal);
         let door = Arc::new(door(home));
         let (stopped, web, runtime) = (stopped.clone(), web.clone(), single_threaded().map_err(failed)?);
-        let thread = std::thread::Builder::new().name(format!("network-{}", home.0));
+        let thread = super::thread(format!("network-{}", home.0));
         let work = move || {
             runtime.spawn(post::deliver(deliveries, door.shared.clone(), door.readers.clone()));
             runtime.spawn(door.clone().wake_core());

@@ -72,7 +72,9 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
     let collector = Collector::of(config)?;
     super::summary::log(config, had_log);
     let boot = boot_config(config, beginning, clock)?;
-    let (mut member, log, warnings) = Member::boot(boot)?;
+    // Replaying the WAL can need more stack than the main thread has.
+    let booted = spawn("boot", move || Member::boot(boot))?.join();
+    let (mut member, log, warnings) = booted.map_err(|_| Fatal::new("the boot thread panicked"))??;
     for warning in warnings {
         warn!("{warning}");
     }

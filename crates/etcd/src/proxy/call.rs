@@ -1,8 +1,9 @@
 //! What a proxy has to know of a call: who asks, for how long, and how messages are read and written.
 
+use api::wire::Message;
 use client::Client;
+use client::Codec;
 use http::{HeaderMap, Request, Response};
-use prost::Message;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio_stream::Stream;
@@ -10,7 +11,6 @@ use tonic::body::Body;
 use tonic::codec::CompressionEncoding;
 use tonic::server::Grpc;
 use tonic::{Status, Streaming};
-use tonic_prost::ProstCodec;
 
 /// Bytes of a request (grpc-go's default, which etcd's proxy leaves as it is).
 const REQUEST_MAX: usize = 4 << 20;
@@ -55,14 +55,13 @@ impl Asked {
 }
 
 /// A reader and writer of one method's messages.
-fn grpc<Q, R>(headers: &HeaderMap) -> Grpc<ProstCodec<R, Q>>
+fn grpc<Q, R>(headers: &HeaderMap) -> Grpc<Codec<R, Q>>
 where
-    Q: Message + Default + Send + 'static,
-    R: Message + Default + Send + 'static,
+    Q: Message,
+    R: Message,
 {
-    let grpc = Grpc::new(ProstCodec::default())
-        .accept_compressed(CompressionEncoding::Gzip)
-        .max_decoding_message_size(REQUEST_MAX);
+    let grpc =
+        Grpc::new(Codec::default()).accept_compressed(CompressionEncoding::Gzip).max_decoding_message_size(REQUEST_MAX);
     // As grpc-go: what is asked in gzip is answered in gzip.
     match headers.get("grpc-encoding").is_some_and(|value| value.as_bytes() == b"gzip") {
         true => grpc.send_compressed(CompressionEncoding::Gzip),
@@ -98,8 +97,8 @@ where
 /// Answers a call with one message.
 pub async fn unary<Q, R, F, A>(request: Request<Body>, answer: F) -> Response<Body>
 where
-    Q: Message + Default + Send + 'static,
-    R: Message + Default + Send + 'static,
+    Q: Message,
+    R: Message,
     F: FnOnce(Q) -> A + Send,
     A: Future<Output = Result<R, Status>> + Send + 'static,
 {
@@ -129,8 +128,8 @@ where
 /// Answers a call with a stream.
 pub async fn streaming<Q, R, F, S>(request: Request<Body>, answer: F) -> Response<Body>
 where
-    Q: Message + Default + Send + 'static,
-    R: Message + Default + Send + 'static,
+    Q: Message,
+    R: Message,
     F: FnOnce(Streaming<Q>) -> S + Send,
     S: Stream<Item = Result<R, Status>> + Send + 'static,
 {

@@ -141,7 +141,7 @@ fn threads(door: &impl Relay, limits: Limits) -> Result<Vec<mpsc::UnboundedSende
         let (out, connections) = mpsc::unbounded_channel();
         let (runtime, door) = (net::single_threaded().map_err(failed)?, door.clone());
         let work = move || runtime.block_on(rpc::relay(connections, limits, door));
-        std::thread::Builder::new().name(format!("proxy-{n}")).spawn(work).map_err(failed)?;
+        crate::driver::thread(format!("proxy-{n}")).spawn(work).map_err(failed)?;
         threads.push(out);
     }
     Ok(threads)

@@ -272,7 +272,12 @@ fn change(data: &Bytes) -> String {
 
 /// A request's types and its text; `None` for what is no request of etcd 3. Passwords are left out.
 pub fn normal(data: &Bytes) -> Option<(Vec<String>, String)> {
-    let mut request = DynamicMessage::decode(descriptor("etcdserverpb.InternalRaftRequest"), data.clone()).ok()?;
+    let decode = |data: &[u8]| DynamicMessage::decode(descriptor("etcdserverpb.InternalRaftRequest"), data).ok();
+    // prost rejects some unknown fields that Go accepts. Such a request is shown without them.
+    let mut request = decode(data).or_else(|| {
+        let known = api::wire::decode_entry(data).ok().filter(|request| request.header.is_some())?;
+        decode(&known.encode_to_vec())
+    })?;
     for name in ["authenticate", "auth_user_add", "auth_user_change_password"] {
         // Asking for a field that is not there would make it.
         if !request.has_field_by_name(name) {

@@ -53,8 +53,8 @@ pub fn numbers(key: &[u8]) -> Result<(i64, i64, bool), String> {
     Ok((main, sub, key.get(17) == Some(&b't')))
 }
 
-fn message<M: prost::Message + Default>(value: &[u8]) -> Result<M, String> {
-    M::decode(value).map_err(|e| format!("the value can't be read ({e})"))
+fn message<M: api::wire::Message>(value: &[u8]) -> Result<M, String> {
+    api::wire::decode_stored(value).map_err(|e| format!("the value can't be read ({e})"))
 }
 
 /// The line of a key's revision.

@@ -3,14 +3,20 @@
 //!
 //! Works by the messages' descriptors, which are built in: a message that is added to `proto/` needs nothing here.
 
+use api::pb::etcdserverpb as pb;
 use bytes::{BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
-use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions};
+use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions, Value};
+use std::error::Error;
 use std::sync::LazyLock;
 
 /// As `cargo run -p xtask -- protos` writes them.
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(api::pb::DESCRIPTORS).expect("the descriptors are this build's own"));
+
+/// Maximum nesting of objects and arrays in a request. A nested transaction adds three levels, so this covers the 127
+/// that the default `--max-txn-ops` allows. The limit exists because converting a request costs its size times its depth.
+const DEPTH_MAX: usize = 512;
 
 /// What goes in and out of `/package.Service/Method`; `None` of what is not there.
 pub(crate) fn messages_of(path: &str) -> Option<(MessageDescriptor, MessageDescriptor)> {
@@ -25,7 +31,11 @@ pub(crate) fn messages_of(path: &str) -> Option<(MessageDescriptor, MessageDescr
 /// # Errors
 /// The parser's text.
 pub(crate) fn decode_request(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, String> {
+    if depth(json) > DEPTH_MAX {
+        return Err(format!("JSON is nested more than {DEPTH_MAX} levels deep; send this request over gRPC"));
+    }
     let mut parser = serde_json::Deserializer::from_slice(json);
+    parser.disable_recursion_limit();
     let lenient = DeserializeOptions::new().deny_unknown_fields(false);
     let message = DynamicMessage::deserialize_with_options(kind.clone(), &mut parser, &lenient)
         .and_then(|message| parser.end().map(|()| message))
@@ -40,12 +50,56 @@ pub(crate) fn decode_request(kind: &MessageDescriptor, json: &[u8]) -> Result<By
     Ok(out.freeze())
 }
 
+/// Returns the deepest nesting of objects and arrays in `json`, which need not be valid.
+fn depth(json: &[u8]) -> usize {
+    let (mut depth, mut deepest, mut in_string) = (0_usize, 0, false);
+    let mut bytes = json.iter();
+    while let Some(byte) = bytes.next() {
+        match (in_string, byte) {
+            (_, b'"') => in_string = !in_string,
+            (true, b'\\') => _ = bytes.next(),
+            (false, b'{' | b'[') => depth += 1,
+            (false, b'}' | b']') => depth = depth.saturating_sub(1),
+            _ => {}
+        }
+        deepest = deepest.max(depth);
+    }
+    deepest
+}
+
+/// Decodes a response. Transactions can nest more deeply than prost allows, so they are converted one level at a time.
+fn dynamic_response(kind: &MessageDescriptor, message: &[u8]) -> Result<DynamicMessage, Box<dyn Error>> {
+    match kind.full_name() {
+        "etcdserverpb.TxnResponse" => Ok(dynamic_txn(kind, api::wire::decode(message)?)?),
+        _ => Ok(DynamicMessage::decode(kind.clone(), message)?),
+    }
+}
+
+fn dynamic_txn(kind: &MessageDescriptor, mut txn: pb::TxnResponse) -> Result<DynamicMessage, prost::DecodeError> {
+    let op_kind = POOL.get_message_by_name("etcdserverpb.ResponseOp").expect("proto/ defines ResponseOp");
+    let ops = std::mem::take(&mut txn.responses).into_iter().map(|op| {
+        let mut dynamic = DynamicMessage::new(op_kind.clone());
+        match op.response {
+            Some(pb::response_op::Response::ResponseTxn(nested)) => {
+                dynamic.set_field_by_name("response_txn", Value::Message(dynamic_txn(kind, nested)?));
+            }
+            response => dynamic.transcode_from(&pb::ResponseOp { response })?,
+        }
+        Ok(Value::Message(dynamic))
+    });
+    let ops = ops.collect::<Result<_, prost::DecodeError>>()?;
+    let mut dynamic = DynamicMessage::new(kind.clone());
+    dynamic.transcode_from(&txn)?;
+    dynamic.set_field_by_name("responses", Value::List(ops));
+    Ok(dynamic)
+}
+
 /// A message as JSON, added to `out`.
 ///
 /// # Errors
 /// The bytes are no such message: ours always are.
 pub(crate) fn encode_answer(kind: &MessageDescriptor, message: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
-    let message = DynamicMessage::decode(kind.clone(), message).map_err(|e| e.to_string())?;
+    let message = dynamic_response(kind, message).map_err(|e| e.to_string())?;
     let options = SerializeOptions::new()
         .use_proto_field_name(true)
         .skip_default_fields(true)
@@ -89,7 +143,6 @@ pub(crate) fn escape_html(json: Vec<u8>) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::pb::etcdserverpb as pb;
 
     fn request(path: &str, json: &str) -> Result<Bytes, String> {
         decode_request(&messages_of(path).expect("a method").0, json.as_bytes()).map(|framed| framed.slice(5..))
@@ -149,6 +202,13 @@ mod tests {
             answer("/etcdserverpb.Maintenance/HashKV", &hash.encode_to_vec()),
             r#"{"hash":7,"compact_revision":"-1"}"#
         );
+    }
+
+    #[test]
+    fn depth_ignores_brackets_in_strings() {
+        assert_eq!(depth(br#"{"a":[{"b":"[[{\"[["}],"c":[]}"#), 3);
+        let error = request("/etcdserverpb.KV/Txn", &"[".repeat(100_000)).unwrap_err();
+        assert!(error.contains("nested more than 512 levels"), "{error}");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use super::local::{HashKv, LeaseInfo, LeaseRefusal, MemberInfo};
 use super::serve::{Answer, Cut, Unread, Visit, error, not_allowed, plain};
 use api::pb::etcdserverpb as pb;
 use api::pb::leasepb;
+use api::wire;
 use bytes::Bytes;
 use http::header::AUTHORIZATION;
 use http::{HeaderValue, Method, Request, StatusCode};
@@ -108,16 +109,17 @@ impl Visit {
     }
 
     pub(crate) async fn lease_renewal(&mut self, request: Request<Incoming>) -> Result<Answer, Cut> {
-        let id = match self.lease_request(request, |b| pb::LeaseKeepAliveRequest::decode(b).map(|r| r.id)).await? {
-            Ok(id) => id,
-            Err(refused) => return Ok(refused),
-        };
+        let id =
+            match self.lease_request(request, |b| wire::decode::<pb::LeaseKeepAliveRequest>(b).map(|r| r.id)).await? {
+                Ok(id) => id,
+                Err(refused) => return Ok(refused),
+            };
         let renewed = in_time(self.shared.local.renew_lease(id)).await;
         Ok(lease_answer(renewed.map(|ttl| pb::LeaseKeepAliveResponse { header: None, id, ttl }.encode_to_vec())))
     }
 
     pub(crate) async fn lease_lookup(&mut self, request: Request<Incoming>) -> Result<Answer, Cut> {
-        let decode = |b| leasepb::LeaseInternalRequest::decode(b).map(|r| r.lease_time_to_live_request);
+        let decode = |b| wire::decode::<leasepb::LeaseInternalRequest>(b).map(|r| r.lease_time_to_live_request);
         let asked = match self.lease_request(request, decode).await? {
             Ok(asked) => asked.unwrap_or_default(),
             Err(refused) => return Ok(refused),
@@ -129,7 +131,7 @@ impl Visit {
     async fn lease_request<T>(
         &mut self,
         request: Request<Incoming>,
-        decode: impl FnOnce(Bytes) -> Result<T, prost::DecodeError>,
+        decode: impl FnOnce(Bytes) -> Result<T, wire::DecodeError>,
     ) -> Result<Result<T, Answer>, Cut> {
         if request.method() != Method::POST {
             return Ok(Err(not_allowed(None)));

@@ -13,19 +13,6 @@ pub const APPLY_GAP_MAX: u64 = 5000;
 /// … and beyond which clients' revocations are, where they have priority (etcd `maxPriorityGap`).
 const APPLY_GAP_PRIORITY_MAX: u64 = 10_000;
 
-/// Transactions inside a transaction, counted down the deepest way. Decoders stop at a hundred messages in one another;
-/// each of these is two, and the log's entry wraps one more around what the door has decoded: a proposal that nobody
-/// could read back would end the member for good.
-const NESTING_MAX: usize = 48;
-
-fn nesting(r: &pb::TxnRequest) -> usize {
-    let inside = r.success.iter().chain(&r.failure).map(|op| match &op.request {
-        Some(pb::request_op::Request::RequestTxn(r)) => 1 + nesting(r),
-        _ => 0,
-    });
-    inside.max().unwrap_or(0)
-}
-
 impl<T> Member<T> {
     /// Takes a request of the member's own. Its answer leaves as an [`Output`] with the ticket.
     pub fn call(&mut self, now_ms: u64, ticket: T, request: Request) {
@@ -141,9 +128,6 @@ impl<T> Member<T> {
                 true => self.read_now(ticket, who, Request::Txn(r)),
                 false => self.read(ticket, who, Request::Txn(r)),
             };
-        }
-        if nesting(&r) > NESTING_MAX {
-            return Err((ticket, api::Error::TooManyOps));
         }
         let Some(ticket) = self.with_space(ticket, validate::txn_cost(&r)) else { return Ok(()) };
         match validate::check_txn(&r, self.config.max_txn_ops) {

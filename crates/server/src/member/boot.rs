@@ -429,6 +429,7 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
         leads: None,
         stopping: false,
         log_lost: None,
+        next_invalid_entry_warning_ms: 0,
         tally: Default::default(),
         out: Vec::new(),
         config,

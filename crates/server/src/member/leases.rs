@@ -5,7 +5,6 @@ use super::{Internal, Member, Output, Waiter};
 use crate::{Request, Response, Who, access};
 use api::pb::etcdserverpb as pb;
 use api::raft::EntryKind;
-use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::lessor::Renewal;
 
@@ -204,7 +203,7 @@ impl<T> Member<T> {
         let entries = self.raft.entries_after(self.applied.index()).into_iter();
         let requests = entries.filter(|entry| entry.kind == EntryKind::Normal && entry.data.len() <= LEASE_ENTRY_MAX);
         // What can't be read is for apply to judge.
-        for request in requests.filter_map(|entry| pb::InternalRaftRequest::decode(entry.data).ok()) {
+        for request in requests.filter_map(|entry| api::wire::decode_entry(&entry.data).ok()) {
             revoked.extend(request.lease_revoke.map(|revoke| revoke.id));
             regranted.extend(request.lease_grant.map(|grant| grant.id).filter(|id| revoked.contains(id)));
         }

@@ -240,6 +240,8 @@ pub struct Member<T> {
     stopping: bool,
     /// A leader counts on entries up to here, which the log lacks.
     log_lost: Option<u64>,
+    /// The earliest time at which an invalid entry from a peer is logged again, in milliseconds.
+    next_invalid_entry_warning_ms: u64,
     tally: Tally,
     out: Vec<Output<T>>,
 }

@@ -5,9 +5,8 @@
 
 use super::{Member, Output};
 use crate::log_writer;
-use api::pb::etcdserverpb as pb;
 use api::raft::{Entry, EntryKind, Message, MessageType};
-use prost::Message as _;
+use api::wire;
 use raft::Role;
 use store::validate;
 
@@ -48,14 +47,17 @@ const ATTRIBUTES_MAX: usize = 64 << 10;
 /// at every tick.
 const FULL_PAUSE_TIMEOUTS: u64 = 10;
 
+/// Minimum time between two warnings about invalid entries from peers, in milliseconds.
+const INVALID_ENTRY_WARNING_INTERVAL_MS: u64 = 5000;
+
 fn brings_attributes(entry: &Entry) -> bool {
-    let request = pb::InternalRaftRequest::decode(entry.data.clone());
+    let request = wire::decode_entry(&entry.data);
     entry.data.len() < ATTRIBUTES_MAX && request.is_ok_and(|request| request.cluster_member_attr_set.is_some())
 }
 
 /// Whether an entry is for those that make room: it brings no data.
 fn costs_nothing(entry: &Entry) -> bool {
-    let request = || pb::InternalRaftRequest::decode(entry.data.clone());
+    let request = || wire::decode_entry(&entry.data);
     entry.kind != EntryKind::Normal || request().is_ok_and(|request| validate::cost(&request) == 0)
 }
 
@@ -100,7 +102,7 @@ impl<T> Member<T> {
         let own = message.from == self.member_id && !passed_on;
         let stray = message.to != self.member_id && !failpoint::mutant!("strayMessageTaken");
         let strange = stray || own || message.from == 0;
-        if strange || self.stopping || self.applied.is_removed(message.from) {
+        if strange || self.stopping || self.applied.is_removed(message.from) || !self.has_valid_entries(&message) {
             return;
         }
         let Some(message) = self.hold_peers(message).filter(|message| self.takes_entries(message)) else { return };
@@ -111,6 +113,28 @@ impl<T> Member<T> {
             Some(message.commit).filter(|commit| heartbeat && *commit > self.raft.last_index()).or(self.log_lost);
         // What raft refuses (old terms, proposals without a leader) is lost, as any message may be.
         let _refused = self.raft.step(message);
+    }
+
+    /// Returns whether this member could apply every entry that the message would add to a log.
+    ///
+    /// Dropping a message is always safe in raft. An invalid proposal is lost. An invalid append is sent again, which
+    /// repairs corruption in transit; if the leader's own copy is invalid, this member does not help to commit it.
+    fn has_valid_entries(&mut self, message: &Message) -> bool {
+        if !matches!(message.kind, MessageType::MsgProp | MessageType::MsgApp) {
+            return true;
+        }
+        let Err(e) = message.entries.iter().try_for_each(store::check_entry) else { return true };
+        if self.now_ms >= self.next_invalid_entry_warning_ms {
+            self.next_invalid_entry_warning_ms = self.now_ms + INVALID_ENTRY_WARNING_INTERVAL_MS;
+            tracing::warn!(
+                "local-member-id" = format!("{:x}", self.member_id),
+                "remote-peer-id" = format!("{:x}", message.from),
+                "message-type" = message.kind.as_str_name(),
+                error = %e,
+                "dropped Raft message with an invalid entry; check the sender's version and the network"
+            );
+        }
+        false
     }
 
     /// Whether there is room for what a peer's message brings, in the log and, while a database is installed, in memory. What is

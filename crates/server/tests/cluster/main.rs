@@ -441,3 +441,43 @@ fn removed_leader_does_not_answer_linearizable_reads_by_itself() {
     assert!(!world.reads.contains_key(&ticket) && world.answers[&ticket].is_err());
     assert!(world.node(new).member.is_alone_and_current());
 }
+
+/// Entries that no release of etcd can apply.
+fn invalid_entries() -> Vec<Entry> {
+    use api::raft::{ConfChange, ConfChangeKind, EntryKind};
+    let normal = |data: Vec<u8>| Entry { data: data.into(), ..Entry::default() };
+    let change = |kind, node_id, context: String| {
+        let data = ConfChange { id: 1, kind, node_id, context: context.into() }.encode().into();
+        Entry { kind: EntryKind::ConfChange, data, ..Entry::default() }
+    };
+    let header = Some(pb::RequestHeader { id: 1, ..Default::default() });
+    vec![
+        normal(b"garbage".to_vec()),
+        normal(pb::InternalRaftRequest { put: Some(Default::default()), ..Default::default() }.encode_to_vec()),
+        normal(pb::InternalRaftRequest { header, ..Default::default() }.encode_to_vec()),
+        change(ConfChangeKind::AddNode, 9, "garbage".into()),
+        change(ConfChangeKind::AddNode, 9, store::member_json(8, &url(8), "")),
+        change(ConfChangeKind::AddNode, 0, store::member_json(0, &url(8), "")),
+        change(ConfChangeKind::AddLearnerNode, 2, store::promotion_json(2)),
+        Entry { kind: EntryKind::ConfChangeV2, data: b"\x12\x02\x10\x09"[..].into(), ..Entry::default() },
+    ]
+}
+
+#[test]
+fn invalid_entries_from_peers_never_reach_the_log() {
+    let mut world = World::new(&[1, 2, 3]);
+    let leader = world.leader();
+    let follower = leader % 3 + 1;
+    for entry in invalid_entries() {
+        world.put(leader, "k");
+        let raft = world.node(leader).member.raft();
+        let (term, index) = (raft.basic_status().hard_state.term, raft.last_index());
+        let proposal = Message { kind: MessageType::MsgProp, entries: vec![entry.clone()], ..Message::default() };
+        world.bring(Message { from: follower, to: leader, ..proposal });
+        let entries = vec![Entry { term, index: index + 1, ..entry.clone() }];
+        let append = Message { kind: MessageType::MsgApp, term, index, log_term: term, entries, ..Message::default() };
+        world.bring(Message { from: leader, to: follower, commit: index + 1, ..append });
+        world.settle();
+        assert!(world.nodes.values().all(|node| node.member.raft().last_index() == index), "{entry:?}");
+    }
+}

@@ -162,7 +162,7 @@ impl Auth {
 
 type Loaded<T> = BTreeMap<String, Arc<T>>;
 
-fn load<T: prost::Message + Default>(
+fn load<T: api::wire::Message>(
     backend: &Backend,
     bucket: &'static str,
     name: fn(&T) -> &Bytes,
@@ -170,7 +170,7 @@ fn load<T: prost::Message + Default>(
     let mut loaded = BTreeMap::new();
     for (_, value) in backend.pairs(bucket)? {
         // From a slice, so that its fields are copied: they must not keep a page.
-        let item = T::decode(&value[..]).map_err(|e| crate::store::bad(bucket, &e))?;
+        let item: T = api::wire::decode_stored(&value[..]).map_err(|e| crate::store::bad(bucket, &e))?;
         let name = String::from_utf8(name(&item).to_vec()).map_err(|e| crate::store::bad(bucket, &e))?;
         loaded.insert(name, Arc::new(item));
     }

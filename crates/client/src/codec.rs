@@ -1,0 +1,45 @@
+//! The gRPC codec for etcd's messages.
+
+use api::wire::{self, Message};
+use bytes::Buf as _;
+use std::marker::PhantomData;
+use tonic::Status;
+use tonic::codec::{BufferSettings, DecodeBuf, Decoder};
+use tonic_prost::ProstEncoder;
+
+/// A tonic codec that encodes `E` and decodes `D`.
+///
+/// Unlike tonic's own codec, it decodes by Go's rules ([`api::wire`]), so that it accepts deeply nested transactions.
+#[derive(Debug)]
+pub struct Codec<E, D>(PhantomData<fn(E) -> D>);
+
+impl<E, D> Default for Codec<E, D> {
+    fn default() -> Self {
+        Codec(PhantomData)
+    }
+}
+
+impl<E: Message, D: Message> tonic::codec::Codec for Codec<E, D> {
+    type Encode = E;
+    type Decode = D;
+    type Encoder = ProstEncoder<E>;
+    type Decoder = Self;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        ProstEncoder::new(BufferSettings::default())
+    }
+
+    fn decoder(&mut self) -> Self {
+        Codec::default()
+    }
+}
+
+impl<E, D: Message> Decoder for Codec<E, D> {
+    type Item = D;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<D>, Status> {
+        let message = wire::decode(buffer.copy_to_bytes(buffer.remaining()));
+        message.map(Some).map_err(|e| Status::internal(format!("grpc: failed to unmarshal the received message: {e}")))
+    }
+}
