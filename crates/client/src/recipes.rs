@@ -90,15 +90,35 @@ async fn take_place(session: &Session, name: &str, value: Bytes) -> Result<Place
     session.client.txn(recipes::take_place(name.as_bytes(), session.lease, value)).await.map(Place::read)
 }
 
-/// Waits until no key below the name is older than `revision`.
-async fn wait_for_older(client: &Client, name: &str, revision: i64) -> Result<(), Error> {
-    let before = recipes::newest_before(&recipes::below(name.as_bytes()), revision);
+/// Waits until the session's key, created at `revision`, is the oldest below the name, and returns the revision of the read
+/// that confirmed it. Returns `None` as soon as that key is deleted, even if it has been created again.
+async fn wait_until_first(session: &Session, name: &str, revision: i64) -> Result<Option<i64>, Error> {
+    let (client, key) = (&session.client, session.key_below(name));
+    let older = recipes::newest_before(&recipes::below(name.as_bytes()), revision);
     loop {
-        let newest_older = client.range(before.clone()).await?;
-        let Some(before) = newest_older.kvs.first() else { return Ok(()) };
-        let from = newest_older.header.as_ref().map_or(0, |h| h.revision);
-        wait_for_deletion(client, before.key.clone(), from).await?;
+        let older = client.range(older.clone()).await?;
+        // Read second, because the key must still exist at a time when no older one does.
+        let own = client.range(pb::RangeRequest { key: key.clone(), ..Default::default() }).await?;
+        if own.kvs.first().is_none_or(|kv| kv.create_revision != revision) {
+            return Ok(None);
+        }
+        let [older_at, own_at] = [older.header, own.header].map(|header| header.map_or(0, |h| h.revision));
+        let Some(ahead) = older.kvs.first() else { return Ok(Some(own_at)) };
+        tokio::select! {
+            deleted = wait_for_deletion(client, ahead.key.clone(), older_at) => deleted?,
+            deleted = wait_for_deletion(client, key.clone(), own_at) => deleted?,
+        }
     }
+}
+
+/// Like [`wait_until_first`], but leaves the queue if the wait fails.
+async fn wait_or_leave(session: &Session, name: &str, revision: i64) -> Result<Option<i64>, Error> {
+    let waited = wait_until_first(session, name, revision).await;
+    if waited.is_err() {
+        // The first error is the one to report. If this fails too, the key goes with the lease.
+        drop(session.leave(name).await);
+    }
+    waited
 }
 
 /// Whether a watch ended because what it was to go on with is compacted: who reads again has missed nothing that counts here.
@@ -161,29 +181,14 @@ impl<'a> Mutex<'a> {
     /// Waits for the lock. Answers the revision of the moment it was held.
     ///
     /// # Errors
-    /// The server's, or that the session's lease ran out while waiting. The place in the queue is then given back, or goes with
-    /// the lease. Where not even the first answer came, the place may be there: lock again, or close the session.
+    /// [`Error::SessionExpired`] as soon as the waiter's key is deleted, for example because its lease expired. After any other
+    /// error the key is deleted if possible. If even the first request failed, the key may exist: lock again or close the session.
     pub async fn lock(&self) -> Result<i64, Error> {
         let place = self.take_place().await?;
         if place.is_first() {
             return Ok(place.header.map_or(0, |h| h.revision));
         }
-        let waited = self.wait(place.revision).await;
-        if waited.is_err() {
-            // What can't be given back either goes with the lease; why nobody waits any more is what is to be told.
-            drop(self.unlock().await);
-        }
-        waited
-    }
-
-    async fn wait(&self, place: i64) -> Result<i64, Error> {
-        let client = &self.session.client;
-        wait_for_older(client, &self.name, place).await?;
-        let mine = client.range(pb::RangeRequest { key: self.key(), ..Default::default() }).await?;
-        if mine.kvs.is_empty() {
-            return Err(Error::SessionExpired);
-        }
-        Ok(mine.header.map_or(0, |h| h.revision))
+        wait_or_leave(self.session, &self.name, place.revision).await?.ok_or(Error::SessionExpired)
     }
 
     /// Takes the lock if nobody has it, and answers the revision of that moment; `None`: somebody has it.
@@ -235,33 +240,27 @@ impl<'a> Election<'a> {
     /// Proposes a value and waits to be elected.
     ///
     /// # Errors
-    /// The server's, or [`Error::NotLeader`] where the session's lease ran out while waiting. The candidacy is then given back, or
-    /// goes with the lease.
+    /// [`Error::NotLeader`] as soon as the candidate's key is deleted, for example because its lease expired. If the wait fails
+    /// for another reason, the key is deleted if possible.
     pub async fn campaign(&self, value: Bytes) -> Result<(), Error> {
         let place = take_place(self.session, &self.name, value.clone()).await?;
-        let revision = place.revision;
-        let waited = self.wait(place, value).await;
-        match waited {
-            Ok(()) => self.elected.store(revision, Ordering::Relaxed),
-            // What can't be given back either goes with the lease; why nobody waits any more is what is to be told.
-            Err(_) => drop(self.resign().await),
+        if place.existing.is_some_and(|old| old.value != value) && !self.set_value(place.revision, value).await? {
+            return Err(Error::NotLeader);
         }
-        waited
+        wait_or_leave(self.session, &self.name, place.revision).await?.ok_or(Error::NotLeader)?;
+        self.elected.store(place.revision, Ordering::Relaxed);
+        Ok(())
     }
 
-    async fn wait(&self, place: Place, value: Bytes) -> Result<(), Error> {
-        if place.existing.is_some_and(|old| old.value != value) {
-            self.session.client.put(self.proposal(value)).await?;
-        }
-        wait_for_older(&self.session.client, &self.name, place.revision).await?;
-        // Its key may be gone as well; then those behind it believe that they lead.
-        let mine = self.session.client.range(pb::RangeRequest { key: self.key(), ..Default::default() }).await?;
-        let is_there = mine.kvs.first().is_some_and(|kv| kv.create_revision == place.revision);
-        if is_there { Ok(()) } else { Err(Error::NotLeader) }
-    }
-
-    fn proposal(&self, value: Bytes) -> pb::PutRequest {
-        pb::PutRequest { key: self.key(), value, lease: self.session.lease, ..Default::default() }
+    /// Updates the candidate's key if it still has this create revision, and returns whether it did.
+    async fn set_value(&self, revision: i64, value: Bytes) -> Result<bool, Error> {
+        let put = pb::PutRequest { key: self.key(), value, lease: self.session.lease, ..Default::default() };
+        let request = pb::TxnRequest {
+            compare: vec![recipes::created_is(&self.key(), revision)],
+            success: vec![recipes::op(Op::RequestPut(put))],
+            failure: Vec::new(),
+        };
+        Ok(self.session.client.txn(request).await?.succeeded)
     }
 
     /// Proposes another value, without a new election.
@@ -273,12 +272,7 @@ impl<'a> Election<'a> {
         if elected == NOWHERE {
             return Err(Error::NotLeader);
         }
-        let request = pb::TxnRequest {
-            compare: vec![recipes::created_is(&self.key(), elected)],
-            success: vec![recipes::op(Op::RequestPut(self.proposal(value)))],
-            failure: Vec::new(),
-        };
-        match self.session.client.txn(request).await?.succeeded {
+        match self.set_value(elected, value).await? {
             true => Ok(()),
             false => {
                 self.elected.store(NOWHERE, Ordering::Relaxed);

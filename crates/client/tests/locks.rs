@@ -78,6 +78,28 @@ async fn whose_session_ends_while_he_waits_gets_nothing() {
 }
 
 #[tokio::test]
+async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
+    let (_folder, _server, client) = serve("lock-deleted").await;
+    let (holder, waiter) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
+    let (held, wanted) = (Mutex::new(&holder, "l"), Mutex::new(&waiter, "l"));
+    let (leader, rival) = (Election::new(&holder, "e"), Election::new(&waiter, "e"));
+    held.lock().await.unwrap();
+    leader.campaign("one".into()).await.unwrap();
+    let waits = async { tokio::join!(wanted.lock(), rival.campaign("two".into())) };
+    let recreate = async {
+        for (name, key) in [("l", wanted.key()), ("e", rival.key())] {
+            wait_until_waiting(&client, name, 2).await;
+            client.delete_range(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() }).await.unwrap();
+            client.put(pb::PutRequest { key, lease: waiter.lease(), ..Default::default() }).await.unwrap();
+        }
+    };
+    let both = tokio::time::timeout(oxetcd_tests::wire::PATIENCE, async { tokio::join!(waits, recreate) });
+    let (waited, ()) = both.await.expect("the waits end while the holder stays");
+    assert_eq!(waited, (Err(Error::SessionExpired), Err(Error::NotLeader)));
+    assert_eq!((waiting(&client, "l").await, waiting(&client, "e").await), (2, 2), "the new keys are not theirs");
+}
+
+#[tokio::test]
 async fn who_leads_may_propose_something_else() {
     let (_folder, _server, client) = serve("proclaim").await;
     let (one, two) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());

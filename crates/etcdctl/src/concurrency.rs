@@ -238,6 +238,9 @@ async fn lead(ctl: &Ctl, election: &Election<'_>, proposal: Bytes, signals: &mut
     }
     let request = pb::RangeRequest { key: election.key(), ..Default::default() };
     let response = ctl.client.range(request).await.map_err(failed)?;
+    if response.kvs.is_empty() {
+        return Err(failed(client::Error::NotLeader));
+    }
     ctl.display.show(Answer::Get(&response))?;
     signals.come().await;
     election.resign().await.map_err(failed)
