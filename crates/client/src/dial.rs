@@ -26,7 +26,9 @@ const KEEPALIVE_MIN: Duration = Duration::from_secs(10);
 const IDLE: Duration = Duration::from_secs(60);
 /// Receive windows: a large answer must not wait for window updates at each 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
+/// The largest that HTTP/2 allows. Unread streams count against it, so a smaller one lets a few of them stall every other call
+/// on the connection, which in the grpc-proxy belongs to other clients. The stream window still bounds each stream's memory.
+const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
 /// What gRPC puts before a failure to connect, and before one after it.
 const DIALING: &str = "transport: Error while dialing: ";
