@@ -1,5 +1,12 @@
 //! Streams, and what ends them: bad requests, deadlines, stops; and that nothing else does.
 
+#[path = "streams/revocation.rs"]
+mod revocation;
+#[path = "streams/slow_readers.rs"]
+mod slow_readers;
+#[path = "streams/waiters.rs"]
+mod waiters;
+
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use oxetcd_tests::ask;
@@ -13,6 +20,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tonic::{Code, Status};
 
+/// Upper bound for something that must happen; only a failing test waits this long.
+const TIMEOUT: Duration = Duration::from_secs(120);
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 
 fn servers(folder: &TempDir) -> Vec<Server> {

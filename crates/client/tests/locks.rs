@@ -93,7 +93,7 @@ async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
             client.put(pb::PutRequest { key, lease: waiter.lease(), ..Default::default() }).await.unwrap();
         }
     };
-    let both = tokio::time::timeout(oxetcd_tests::wire::PATIENCE, async { tokio::join!(waits, recreate) });
+    let both = tokio::time::timeout(std::time::Duration::from_secs(120), async { tokio::join!(waits, recreate) });
     let (waited, ()) = both.await.expect("the waits end while the holder stays");
     assert_eq!(waited, (Err(Error::SessionExpired), Err(Error::NotLeader)));
     assert_eq!((waiting(&client, "l").await, waiting(&client, "e").await), (2, 2), "the new keys are not theirs");

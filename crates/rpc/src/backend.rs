@@ -2,7 +2,10 @@
 
 use crate::metrics::Figures;
 use api::pb::etcdserverpb as pb;
-use server::{Request, Response};
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
+use server::{Request, Response, Who};
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use store::watch::Burst;
@@ -18,14 +21,23 @@ pub struct Caller {
     pub common_name: Option<String>,
     /// The client's deadline (`grpc-timeout`), measured from arrival.
     pub timeout: Option<std::time::Duration>,
+    /// Takes the place of the credentials in the internal calls of a long wait, which may outlast a token. Never set from a
+    /// client's request.
+    pub principal: Option<Who>,
+}
+
+impl Caller {
+    /// Returns a caller that has already been authenticated as `who`.
+    pub(crate) fn authenticated(who: Who) -> Caller {
+        Caller { principal: Some(who), ..Caller::default() }
+    }
 }
 
 /// The answer of a unary call; a dropped sender means that the member stopped.
 pub type Answer = oneshot::Receiver<Result<Response, api::Error>>;
 
-/// Messages of a stream that ends by itself: `Ok(None)` is its end, an error ends it too. A channel that closes before
-/// either was given up.
-pub type Pieces<T> = mpsc::Receiver<Result<Option<T>, api::Error>>;
+/// The messages of a finite stream, produced only when the transport polls for them. An error ends the stream.
+pub type Pieces<T> = BoxStream<'static, Result<T, api::Error>>;
 
 /// A watch stream: requests in, responses out. Dropping either end closes the stream at the member.
 pub struct WatchStream {
@@ -43,6 +55,8 @@ pub enum Told {
     Response(pb::WatchResponse),
     /// As many as it has watchers.
     Burst(Burst),
+    /// The stream's credentials were revoked, or authentication was enabled and it has none. Nothing follows.
+    Revoked(api::Error),
 }
 
 /// The member, as seen by the services.
@@ -54,6 +68,10 @@ pub trait Member: Send + Sync + 'static {
     /// Maintenance.Snapshot: image chunks, then the digest; headers absent.
     fn snapshot(&self, caller: Caller) -> Pieces<pb::SnapshotResponse>;
     fn watch(&self, caller: Caller) -> WatchStream;
+    /// Resolves the caller's credentials to a principal.
+    fn authenticate(&self, caller: Caller) -> BoxFuture<'static, Who>;
+    /// Completes with the reason once `who` may no longer write `key`.
+    fn write_revoked(&self, who: Who, key: Bytes) -> BoxFuture<'static, api::Error>;
     /// `true` while a leader is known; changes are seen by waiting on it.
     fn leader_known(&self) -> watch::Receiver<bool>;
     /// Whether the member started a moment ago and may not have heard of its leader yet. One of Go's serves nobody then.

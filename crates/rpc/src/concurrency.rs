@@ -1,215 +1,269 @@
-//! Lock and Election over the member's own KV and Watch (reference/semantics.md 12 and 13).
+//! The Lock and Election services, built on the member's own KV and Watch (reference/semantics.md 12 and 13).
 //!
-//! Errors of the inner calls reach the client with code Unknown and their text, as upstream, where these services call
-//! the server through an in-process client.
+//! Each waiter holds a key below the name, and the oldest key wins. A wait succeeds only if a linearizable read finds no
+//! older key and a later one finds the waiter's own key with its original create revision.
+//!
+//! * A wait fails as soon as the waiter's key is deleted or its access is revoked.
+//! * A wait survives compactions, leader changes and the expiry of the token that started it.
+//! * A wait that fails or is canceled deletes its key, so that it does not block the queue until its lease expires.
+//!
+//! Errors reach the client with code Unknown, as in Go etcd, where these services use an in-process client.
 
 use crate::answers::{Body, Streamed, Terms};
-use crate::backend::{Caller, Member, Told};
-use crate::services::{Services, unexpected};
+use crate::backend::{Caller, Member, Told, WatchStream};
+use crate::services::Services;
+use api::Error;
 use api::pb::{etcdserverpb as pb, mvccpb, v3electionpb as elect, v3lockpb as lock};
 use api::recipes::{self, Place, created_is, oldest, op, prefix_end};
 use bytes::Bytes;
+use mvccpb::event::EventType;
 use pb::request_op::Request as Op;
-use server::{Request as Call, Response as Answered};
+use pb::watch_create_request::FilterType;
+use server::{Request, Response, Who};
 use std::sync::atomic::Ordering;
-use tokio::sync::mpsc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// Seconds a session's lease lives when the caller brings none (etcd `defaultSessionTTL`).
+/// TTL in seconds of the lease that is granted when the caller brings none (etcd's `defaultSessionTTL`).
 const SESSION_TTL: i64 = 60;
+/// Delay before repeating a request that failed because there is no leader or the member is overloaded.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-fn unknown(e: &api::Error) -> Status {
-    Status::unknown(e.message())
+const SESSION_EXPIRED: &str = "mutex: session is expired";
+const NOT_LEADER: &str = "election: not leader";
+const NO_LEADER_FIELD: &str = "\"leader\" field must be provided";
+
+fn unknown(error: Error) -> Status {
+    Status::unknown(error.message())
 }
 
-fn get(key: &Bytes) -> pb::RangeRequest {
-    pb::RangeRequest { key: key.clone(), ..Default::default() }
+fn unexpected(response: &Response) -> Error {
+    Error::Other(format!("unexpected response {response:?}").into())
 }
 
-/// The next response of a stream that has one watcher, whose bursts are of one.
-async fn next_of_one(stream: &mut crate::WatchStream) -> Option<pb::WatchResponse> {
-    let told = stream.responses.recv().await?;
-    stream.taken.fetch_add(1, Ordering::Relaxed);
-    match told {
-        Told::Response(response) => Some(response),
-        Told::Burst(burst) => burst.responses().next(),
+/// Returns whether the same request may succeed at this member later.
+fn is_transient(error: &Error) -> bool {
+    *error == Error::RequestTooManyRequests || error.code() == api::Code::Unavailable && *error != Error::Stopped
+}
+
+fn revision_of(header: Option<pb::ResponseHeader>) -> i64 {
+    header.map_or(0, |header| header.revision)
+}
+
+/// Returns a transaction that runs `request` if `key` still has this create revision.
+fn if_created(key: &Bytes, revision: i64, request: Op) -> pb::TxnRequest {
+    pb::TxnRequest { compare: vec![created_is(key, revision)], success: vec![op(request)], failure: Vec::new() }
+}
+
+fn delete_if_created(key: &Bytes, revision: i64) -> pb::TxnRequest {
+    if_created(key, revision, Op::RequestDeleteRange(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() }))
+}
+
+/// Returns a watch on `key` that starts after `revision`.
+fn watch_after(key: &Bytes, revision: i64) -> pb::WatchCreateRequest {
+    pb::WatchCreateRequest { key: key.clone(), start_revision: revision + 1, ..Default::default() }
+}
+
+/// Waits for the next response with events. Returns `None` if a watcher was canceled: the caller must read the keys again,
+/// which recovers from a compaction and fails after a revocation.
+async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchResponse>, Error> {
+    loop {
+        let message = stream.responses.recv().await.ok_or(Error::Stopped)?;
+        stream.taken.fetch_add(1, Ordering::Relaxed);
+        let response = match message {
+            Told::Response(response) => response,
+            // The watchers of these streams never overlap, so a burst has one response.
+            Told::Burst(burst) => burst.responses().next().unwrap_or_default(),
+            Told::Revoked(why) => return Err(why),
+        };
+        match response {
+            // Reading again would repeat the refusal forever.
+            pb::WatchResponse { created: true, canceled: true, cancel_reason, .. } => {
+                return Err(Error::Other(cancel_reason.into()));
+            }
+            pb::WatchResponse { canceled: true, .. } => return Ok(None),
+            response if !response.events.is_empty() => return Ok(Some(response)),
+            _ => {}
+        }
+    }
+}
+
+/// A key in the queue of a lock or election. Dropping it deletes the key, unless it has [won](Waiter::win).
+struct Waiter<M: Member> {
+    services: Services<M>,
+    name: Bytes,
+    key: Bytes,
+    place: Place,
+    /// The older key that was last seen ahead of this one.
+    ahead: Option<mvccpb::KeyValue>,
+    delete_on_drop: bool,
+}
+
+impl<M: Member> Waiter<M> {
+    /// Waits until the key is the oldest, and returns the header of the read that confirmed it.
+    ///
+    /// # Errors
+    /// An error with the text `lost` if the key is deleted first.
+    async fn win(mut self, caller: &Caller, lost: &'static str) -> Result<Option<pb::ResponseHeader>, Error> {
+        let mut header = self.place.header;
+        if !self.place.is_first() {
+            let who = self.services.0.authenticate(caller.clone()).await.long_lived();
+            let revoked = self.services.0.write_revoked(who.clone(), self.key.clone());
+            let caller = Caller::authenticated(who);
+            header = tokio::select! {
+                biased;
+                why = revoked => return Err(why),
+                header = self.wait(&caller, lost) => header?,
+            };
+        }
+        self.delete_on_drop = false;
+        Ok(header)
+    }
+
+    async fn wait(&mut self, caller: &Caller, lost: &'static str) -> Result<Option<pb::ResponseHeader>, Error> {
+        let older = recipes::newest_before(&recipes::below(&self.name), self.place.revision);
+        let own = pb::RangeRequest { key: self.key.clone(), ..Default::default() };
+        loop {
+            let older = self.services.read_with_retry(caller, &older).await?;
+            let own = self.services.read_with_retry(caller, &own).await?;
+            if own.kvs.first().is_none_or(|kv| kv.create_revision != self.place.revision) {
+                self.delete_on_drop = false;
+                return Err(Error::Other(lost.into()));
+            }
+            let Some(ahead) = older.kvs.into_iter().next() else { return Ok(own.header) };
+            let deletion = |key, header| pb::WatchCreateRequest {
+                filters: vec![FilterType::Noput as i32],
+                ..watch_after(key, revision_of(header))
+            };
+            let watches = [deletion(&ahead.key, older.header), deletion(&self.key, own.header)];
+            self.ahead = Some(ahead);
+            next_events(&mut self.services.open_watch(caller, watches).await?).await?;
+        }
+    }
+}
+
+impl<M: Member> Drop for Waiter<M> {
+    fn drop(&mut self) {
+        // Without a runtime the member is exiting, and the key stays until its lease expires.
+        let Some(runtime) = tokio::runtime::Handle::try_current().ok().filter(|_| self.delete_on_drop) else { return };
+        let (services, ahead) = (self.services.clone(), self.ahead.take());
+        let mut delete = delete_if_created(&self.key, self.place.revision);
+        runtime.spawn(async move {
+            // The member deletes the key itself, because the caller may have lost the permission that created it.
+            let member = Caller::authenticated(Who::Member);
+            let should_retry = |result: Result<_, Error>| {
+                result.is_err_and(|error| is_transient(&error) || error == Error::AuthOldRevision)
+            };
+            let failed = should_retry(services.txn(&member, delete.clone()).await);
+            let Some(ahead) = ahead.filter(|_| failed) else { return };
+            // By now the client may be waiting on this key at another member. It cannot have won while an older key exists.
+            delete.compare.push(created_is(&ahead.key, ahead.create_revision));
+            while should_retry(services.txn(&member, delete.clone()).await) {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        });
     }
 }
 
 impl<M: Member> Services<M> {
-    async fn txn(&self, caller: &Caller, r: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
-        match self.ask(caller.clone(), Call::Txn(r)).await {
-            Ok(Answered::Txn(r)) => Ok(r),
-            Ok(other) => Err(unexpected(&other)),
-            Err(e) => Err(unknown(&e)),
+    async fn txn(&self, caller: &Caller, r: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
+        match self.ask(caller.clone(), Request::Txn(r)).await? {
+            Response::Txn(response) => Ok(response),
+            other => Err(unexpected(&other)),
         }
     }
 
-    async fn range_of(&self, caller: &Caller, r: pb::RangeRequest) -> Result<pb::RangeResponse, Status> {
-        match self.ask(caller.clone(), Call::Range(r)).await {
-            Ok(Answered::Range(r)) => Ok(r),
-            Ok(other) => Err(unexpected(&other)),
-            Err(e) => Err(unknown(&e)),
+    async fn read(&self, caller: &Caller, r: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
+        match self.ask(caller.clone(), Request::Range(r)).await? {
+            Response::Range(response) => Ok(response),
+            other => Err(unexpected(&other)),
         }
     }
 
-    async fn session(&self, caller: &Caller, lease: i64) -> Result<i64, Status> {
-        if lease != 0 {
-            return Ok(lease);
-        }
-        let grant = Call::LeaseGrant(pb::LeaseGrantRequest { ttl: SESSION_TTL, id: 0 });
-        match self.ask(caller.clone(), grant).await {
-            Ok(Answered::LeaseGrant(r)) => Ok(r.id),
-            Ok(other) => Err(unexpected(&other)),
-            Err(e) => Err(unknown(&e)),
-        }
-    }
-
-    /// Takes a place: puts the key unless it is there, and learns who is first.
-    async fn queue(&self, caller: &Caller, name: &Bytes, lease: i64, value: Bytes) -> Result<Place, Status> {
-        self.txn(caller, recipes::take_place(name, lease, value)).await.map(Place::read)
-    }
-
-    /// Waits until everyone below the name who came before `revision` is gone.
-    async fn wait(&self, caller: &Caller, name: &Bytes, revision: i64) -> Result<(), Status> {
-        let before = recipes::newest_before(&recipes::below(name), revision);
+    /// Reads, waiting out elections and overload for as long as the client keeps its call open.
+    async fn read_with_retry(&self, caller: &Caller, r: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         loop {
-            let response = self.range_of(caller, before.clone()).await?;
-            let Some(kv) = response.kvs.first() else { return Ok(()) };
-            let from = response.header.as_ref().map_or(0, |h| h.revision);
-            self.wait_for_delete(caller, &kv.key, from).await?;
+            match self.read(caller, r.clone()).await {
+                Err(error) if is_transient(&error) => tokio::time::sleep(RETRY_DELAY).await,
+                result => return result,
+            }
         }
     }
 
-    async fn wait_for_delete(&self, caller: &Caller, key: &Bytes, from: i64) -> Result<(), Status> {
-        let mut stream = self.open_watch(caller, key, &Bytes::new(), from).await?;
-        while let Some(response) = next_of_one(&mut stream).await {
-            if response.canceled {
-                break;
-            }
-            if response.events.iter().any(|e| e.r#type == mvccpb::event::EventType::Delete as i32) {
-                return Ok(());
-            }
-        }
-        Err(Status::unknown("lost watcher waiting for delete"))
-    }
-
-    /// A stream of one watcher: see [`next_of_one`].
-    async fn open_watch(
+    async fn open_watch<const N: usize>(
         &self,
         caller: &Caller,
-        key: &Bytes,
-        end: &Bytes,
-        from: i64,
-    ) -> Result<crate::WatchStream, Status> {
+        watches: [pb::WatchCreateRequest; N],
+    ) -> Result<WatchStream, Error> {
         let stream = self.0.watch(caller.clone());
-        let create = pb::WatchCreateRequest {
-            key: key.clone(),
-            range_end: end.clone(),
-            start_revision: from,
-            ..Default::default()
-        };
-        let union = pb::watch_request::RequestUnion::CreateRequest(create);
-        let request = pb::WatchRequest { request_union: Some(union) };
-        stream.requests.send(request).await.map_err(|_| unknown(&api::Error::Stopped))?;
+        for create in watches {
+            let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+            stream.requests.send(pb::WatchRequest { request_union }).await.map_err(|_| Error::Stopped)?;
+        }
         Ok(stream)
     }
 
-    /// Deletes the key if it is still the one created then.
-    async fn give_up(&self, caller: &Caller, key: &Bytes, revision: i64) -> Result<pb::TxnResponse, Status> {
-        let delete = pb::DeleteRangeRequest { key: key.clone(), ..Default::default() };
-        let r = pb::TxnRequest {
-            compare: vec![created_is(key, revision)],
-            success: vec![op(Op::RequestDeleteRange(delete))],
-            failure: Vec::new(),
-        };
-        self.txn(caller, r).await
-    }
-
-    fn leaving(&self, caller: &Caller, key: &Bytes, revision: i64) -> Leaving<M> {
-        Leaving { services: self.clone(), caller: caller.clone(), key: Some((key.clone(), revision)) }
-    }
-}
-
-/// Deletes the key when a wait is given up: a waiter that is gone leaves none behind.
-struct Leaving<M: Member> {
-    services: Services<M>,
-    caller: Caller,
-    key: Option<(Bytes, i64)>,
-}
-
-impl<M: Member> Leaving<M> {
-    fn stay(mut self) {
-        self.key = None;
-    }
-}
-
-impl<M: Member> Drop for Leaving<M> {
-    fn drop(&mut self) {
-        if let Some((key, revision)) = self.key.take() {
-            let (services, caller) = (self.services.clone(), self.caller.clone());
-            // The caller has his own error already; if this fails too, the lease's end removes the key.
-            tokio::spawn(async move { drop(services.give_up(&caller, &key, revision).await) });
+    /// Returns `lease`, or grants one if it is 0.
+    async fn session(&self, caller: &Caller, lease: i64) -> Result<i64, Error> {
+        if lease != 0 {
+            return Ok(lease);
+        }
+        match self.ask(caller.clone(), Request::LeaseGrant(pb::LeaseGrantRequest { ttl: SESSION_TTL, id: 0 })).await? {
+            Response::LeaseGrant(response) => Ok(response.id),
+            other => Err(unexpected(&other)),
         }
     }
-}
 
-impl<M: Member> Services<M> {
+    /// Puts the lease's key below `name`, unless it exists.
+    async fn enqueue(&self, caller: &Caller, name: &Bytes, lease: i64, value: Bytes) -> Result<Waiter<M>, Error> {
+        let (services, caller, name) = (self.clone(), caller.clone(), name.clone());
+        let (out, waiter) = oneshot::channel();
+        // A separate task, so that the key is also deleted if the call is canceled while the transaction is in flight.
+        tokio::spawn(async move {
+            let response = services.txn(&caller, recipes::take_place(&name, lease, value)).await;
+            drop(out.send(response.map(Place::read).map(|place| {
+                // Canceling a repeated call of the current holder must not release the lock.
+                let delete_on_drop = place.existing.is_none() || !place.is_first();
+                let ahead = place.owner.clone().filter(|_| !place.is_first());
+                Waiter { services, key: recipes::key_of(&name, lease), name, place, ahead, delete_on_drop }
+            })));
+        });
+        waiter.await.unwrap_or(Err(Error::Stopped))
+    }
+
     pub async fn lock(&self, caller: &Caller, r: lock::LockRequest) -> Result<lock::LockResponse, Status> {
-        let lease = self.session(caller, r.lease).await?;
-        let key = recipes::key_of(&r.name, lease);
-        let place = self.queue(caller, &r.name, lease, Bytes::new()).await?;
-        let mut header = place.header;
-        if !place.is_first() {
-            let guard = self.leaving(caller, &key, place.revision);
-            self.wait(caller, &r.name, place.revision).await?;
-            // The wait may have outlived the lease: holding the lock means that the key is still there.
-            let own = self.range_of(caller, get(&key)).await?;
-            guard.stay();
-            if own.kvs.is_empty() {
-                return Err(Status::unknown("mutex: session is expired"));
-            }
-            header = own.header;
-        }
+        let lease = self.session(caller, r.lease).await.map_err(unknown)?;
+        let waiter = self.enqueue(caller, &r.name, lease, Bytes::new()).await.map_err(unknown)?;
+        let key = waiter.key.clone();
+        let header = waiter.win(caller, SESSION_EXPIRED).await.map_err(unknown)?;
         Ok(lock::LockResponse { header, key })
     }
 
     pub async fn unlock(&self, caller: &Caller, r: lock::UnlockRequest) -> Result<lock::UnlockResponse, Status> {
         let delete = pb::DeleteRangeRequest { key: r.key, ..Default::default() };
-        match self.ask(caller.clone(), Call::DeleteRange(delete)).await {
-            Ok(Answered::DeleteRange(r)) => Ok(lock::UnlockResponse { header: r.header }),
-            Ok(other) => Err(unexpected(&other)),
-            Err(e) => Err(unknown(&e)),
+        match self.ask(caller.clone(), Request::DeleteRange(delete)).await.map_err(unknown)? {
+            Response::DeleteRange(response) => Ok(lock::UnlockResponse { header: response.header }),
+            other => Err(unknown(unexpected(&other))),
         }
     }
-}
 
-const NO_LEADER_FIELD: &str = "\"leader\" field must be provided";
-
-impl<M: Member> Services<M> {
     pub async fn campaign(
         &self,
         caller: &Caller,
         r: elect::CampaignRequest,
     ) -> Result<elect::CampaignResponse, Status> {
-        let lease = self.session(caller, r.lease).await?;
-        let key = recipes::key_of(&r.name, lease);
-        let place = self.queue(caller, &r.name, lease, r.value.clone()).await?;
-        if place.existing.as_ref().is_some_and(|kv| kv.value != r.value) {
-            let guard = self.leaving(caller, &key, place.revision);
-            self.proclaim_at(caller, &key, place.revision, lease, r.value).await?;
-            guard.stay();
+        let lease = self.session(caller, r.lease).await.map_err(unknown)?;
+        let waiter = self.enqueue(caller, &r.name, lease, r.value.clone()).await.map_err(unknown)?;
+        let leader = elect::LeaderKey { name: r.name, key: waiter.key.clone(), rev: waiter.place.revision, lease };
+        if waiter.place.existing.as_ref().is_some_and(|kv| kv.value != r.value) {
+            self.set_value(caller, &leader, r.value).await?;
         }
-        if !place.is_first() {
-            let guard = self.leaving(caller, &key, place.revision);
-            let outcome = self.wait(caller, &r.name, place.revision).await;
-            // As upstream: a candidate whose wait fails keeps his place, one who leaves does not.
-            guard.stay();
-            outcome?;
-        }
-        let leader = elect::LeaderKey { name: r.name, key, rev: place.revision, lease };
-        Ok(elect::CampaignResponse { header: place.header, leader: Some(leader) })
+        // Go etcd returns the header of the transaction that queued the candidate.
+        let header = waiter.place.header;
+        waiter.win(caller, NOT_LEADER).await.map_err(unknown)?;
+        Ok(elect::CampaignResponse { header, leader: Some(leader) })
     }
 
     pub async fn proclaim(
@@ -218,19 +272,33 @@ impl<M: Member> Services<M> {
         r: elect::ProclaimRequest,
     ) -> Result<elect::ProclaimResponse, Status> {
         let leader = r.leader.ok_or_else(|| Status::unknown(NO_LEADER_FIELD))?;
-        let header = self.proclaim_at(caller, &leader.key, leader.rev, leader.lease, r.value).await?;
-        Ok(elect::ProclaimResponse { header })
+        Ok(elect::ProclaimResponse { header: self.set_value(caller, &leader, r.value).await? })
+    }
+
+    async fn set_value(
+        &self,
+        caller: &Caller,
+        leader: &elect::LeaderKey,
+        value: Bytes,
+    ) -> Result<Option<pb::ResponseHeader>, Status> {
+        let elect::LeaderKey { key, rev, lease, .. } = leader;
+        // A put without a lease would detach the key from its lease, and the leader would never expire.
+        let put =
+            pb::PutRequest { key: key.clone(), value, lease: *lease, ignore_lease: *lease == 0, ..Default::default() };
+        // Create revision 0 would match a missing key, and the put would then create it.
+        let rev = if *rev == 0 { -1 } else { *rev };
+        let response = self.txn(caller, if_created(key, rev, Op::RequestPut(put))).await.map_err(unknown)?;
+        if response.succeeded { Ok(response.header) } else { Err(Status::unknown(NOT_LEADER)) }
     }
 
     pub async fn resign(&self, caller: &Caller, r: elect::ResignRequest) -> Result<elect::ResignResponse, Status> {
         let leader = r.leader.ok_or_else(|| Status::unknown(NO_LEADER_FIELD))?;
-        let response = self.give_up(caller, &leader.key, leader.rev).await?;
+        let response = self.txn(caller, delete_if_created(&leader.key, leader.rev)).await.map_err(unknown)?;
         Ok(elect::ResignResponse { header: response.header })
     }
 
     pub async fn leader(&self, caller: &Caller, r: elect::LeaderRequest) -> Result<elect::LeaderResponse, Status> {
-        let prefix = recipes::below(&r.name);
-        let response = self.range_of(caller, oldest(&prefix)).await?;
+        let response = self.read(caller, oldest(&recipes::below(&r.name))).await.map_err(unknown)?;
         let kv = response.kvs.into_iter().next().ok_or_else(|| Status::unknown("election: no leader"))?;
         Ok(elect::LeaderResponse { header: response.header, kv: Some(kv) })
     }
@@ -240,9 +308,17 @@ impl<M: Member> Services<M> {
         let (out, leaders) = mpsc::channel(16);
         let services = self.clone();
         tokio::spawn(async move {
+            let observe = async {
+                // If the first read is refused, Go etcd ends the stream with OK.
+                let Ok(first) = services.read_with_retry(&caller, &oldest(&prefix)).await else { return };
+                let caller = Caller::authenticated(services.0.authenticate(caller).await.long_lived());
+                let observer = Observer { services: &services, caller, prefix, out: &out, last_sent: None };
+                let Err(error) = observer.run(first).await;
+                let status = if error == Error::Stopped { crate::services::status(&error) } else { unknown(error) };
+                drop(out.send(Err(status)).await);
+            };
             tokio::select! {
-                // A failed read or watch ends the stream with OK, as upstream.
-                _ended = services.observe_all(&caller, &prefix, &out) => {}
+                () = observe => {}
                 () = out.closed() => {}
             }
         });
@@ -250,74 +326,72 @@ impl<M: Member> Services<M> {
     }
 }
 
-type Leaders = mpsc::Sender<Result<elect::LeaderResponse, Status>>;
+/// Sends each leader of an election, and each value that it proclaims.
+struct Observer<'a, M> {
+    services: &'a Services<M>,
+    caller: Caller,
+    prefix: Bytes,
+    out: &'a mpsc::Sender<Result<elect::LeaderResponse, Status>>,
+    /// Key and modification revision of the last response, which is not repeated after a compaction.
+    last_sent: Option<(Bytes, i64)>,
+}
 
-impl<M: Member> Services<M> {
-    async fn proclaim_at(
-        &self,
-        caller: &Caller,
-        key: &Bytes,
-        revision: i64,
-        lease: i64,
-        value: Bytes,
-    ) -> Result<Option<pb::ResponseHeader>, Status> {
-        let put = pb::PutRequest { key: key.clone(), value, lease, ..Default::default() };
-        let r = pb::TxnRequest {
-            compare: vec![created_is(key, revision)],
-            success: vec![op(Op::RequestPut(put))],
-            failure: Vec::new(),
-        };
-        let response = self.txn(caller, r).await?;
-        if response.succeeded { Ok(response.header) } else { Err(Status::unknown("election: not leader")) }
-    }
-
-    /// One leader after the other, and each value that it proclaims.
-    async fn observe_all(&self, caller: &Caller, prefix: &Bytes, out: &Leaders) -> Result<(), Status> {
-        let send = async |header: Option<pb::ResponseHeader>, kv: mvccpb::KeyValue| {
-            let response = elect::LeaderResponse { header, kv: Some(kv) };
-            out.send(Ok(response)).await.map_err(|_| Status::cancelled("observer left"))
-        };
+impl<M: Member> Observer<'_, M> {
+    /// Runs until an error occurs. `current` is a read of the oldest key.
+    async fn run(mut self, mut current: pb::RangeResponse) -> Result<std::convert::Infallible, Error> {
         loop {
-            let response = self.range_of(caller, oldest(prefix)).await?;
-            let (mut header, now) = (response.header, response.header.as_ref().map_or(0, |h| h.revision));
-            let kv = match response.kvs.into_iter().next() {
-                Some(kv) => kv,
-                None => {
-                    let kv = self.first_put(caller, prefix, now + 1).await?;
-                    header = header.map(|h| pb::ResponseHeader { revision: kv.mod_revision, ..h });
-                    kv
-                }
+            let leader = match current.kvs.pop() {
+                Some(kv) => Some((current.header, kv)),
+                None => self.first_candidate(revision_of(current.header)).await?,
             };
-            let (key, from) = (kv.key.clone(), header.as_ref().map_or(0, |h| h.revision) + 1);
-            send(header, kv).await?;
-            let mut stream = self.open_watch(caller, &key, &Bytes::new(), from).await?;
-            'term: while let Some(response) = next_of_one(&mut stream).await {
-                if response.canceled {
-                    return Ok(());
-                }
-                for event in response.events {
-                    if event.r#type == mvccpb::event::EventType::Delete as i32 {
-                        break 'term;
-                    }
-                    let kv = event.kv.unwrap_or_default();
-                    let header = response.header.map(|h| pb::ResponseHeader { revision: kv.mod_revision, ..h });
-                    send(header, kv).await?;
-                }
+            if let Some((header, kv)) = leader {
+                self.follow(header, kv).await?;
             }
+            current = self.services.read_with_retry(&self.caller, &oldest(&self.prefix)).await?;
         }
     }
 
-    async fn first_put(&self, caller: &Caller, prefix: &Bytes, from: i64) -> Result<mvccpb::KeyValue, Status> {
-        let mut stream = self.open_watch(caller, prefix, &prefix_end(prefix), from).await?;
-        while let Some(response) = next_of_one(&mut stream).await {
-            if response.canceled {
-                break;
-            }
-            let put = mvccpb::event::EventType::Put as i32;
-            if let Some(event) = response.events.into_iter().find(|e| e.r#type == put) {
-                return Ok(event.kv.unwrap_or_default());
+    /// Waits for the first key after `revision`, at which there was none. Returns `None` if the watch was canceled.
+    async fn first_candidate(
+        &self,
+        revision: i64,
+    ) -> Result<Option<(Option<pb::ResponseHeader>, mvccpb::KeyValue)>, Error> {
+        let puts = pb::WatchCreateRequest {
+            range_end: prefix_end(&self.prefix),
+            filters: vec![FilterType::Nodelete as i32],
+            ..watch_after(&self.prefix, revision)
+        };
+        let mut stream = self.services.open_watch(&self.caller, [puts]).await?;
+        let Some(response) = next_events(&mut stream).await? else { return Ok(None) };
+        let kv = response.events.into_iter().find_map(|event| event.kv);
+        Ok(kv.map(|kv| (header_at(response.header, &kv), kv)))
+    }
+
+    /// Sends the leader's values until its key is deleted or the watch is canceled.
+    async fn follow(&mut self, header: Option<pb::ResponseHeader>, leader: mvccpb::KeyValue) -> Result<(), Error> {
+        let changes = watch_after(&leader.key, revision_of(header));
+        self.send(header, leader).await?;
+        let mut stream = self.services.open_watch(&self.caller, [changes]).await?;
+        while let Some(response) = next_events(&mut stream).await? {
+            for event in response.events {
+                let (EventType::Put, Some(kv)) = (event.r#type(), event.kv) else { return Ok(()) };
+                self.send(header_at(response.header, &kv), kv).await?;
             }
         }
-        Err(Status::unknown("lost the watch for a leader"))
+        Ok(())
     }
+
+    async fn send(&mut self, header: Option<pb::ResponseHeader>, kv: mvccpb::KeyValue) -> Result<(), Error> {
+        let version = Some((kv.key.clone(), kv.mod_revision));
+        if self.last_sent == version {
+            return Ok(());
+        }
+        self.last_sent = version;
+        self.out.send(Ok(elect::LeaderResponse { header, kv: Some(kv) })).await.map_err(|_| Error::Canceled)
+    }
+}
+
+/// Returns `header` with the revision at which `kv` was written.
+fn header_at(header: Option<pb::ResponseHeader>, kv: &mvccpb::KeyValue) -> Option<pb::ResponseHeader> {
+    header.map(|header| pb::ResponseHeader { revision: kv.mod_revision, ..header })
 }

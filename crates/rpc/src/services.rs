@@ -3,8 +3,9 @@
 use crate::answers::{Body, Streamed, Terms};
 use crate::backend::{Caller, Member};
 use crate::messages::Messages;
-use crate::streams::{Finite, Watching, forward};
+use crate::streams::{Watching, forward};
 use api::pb::etcdserverpb as pb;
+use futures_util::TryStreamExt as _;
 use prost::Message as _;
 use server::{Request, Response};
 use std::sync::Arc;
@@ -42,11 +43,11 @@ impl<M: Member> Services<M> {
     }
 
     pub fn range_stream(&self, caller: Caller, request: pb::RangeRequest, terms: Terms) -> Body {
-        Streamed::body(Finite::new(self.0.range_stream(caller, request)), terms)
+        Streamed::body(self.0.range_stream(caller, request).map_err(|e| status(&e)), terms)
     }
 
     pub fn snapshot(&self, caller: Caller, _: pb::SnapshotRequest, terms: Terms) -> Body {
-        Streamed::body(Finite::new(self.0.snapshot(caller)), terms)
+        Streamed::body(self.0.snapshot(caller).map_err(|e| status(&e)), terms)
     }
 
     pub fn watch(&self, caller: Caller, requests: Messages, terms: Terms) -> Body {

@@ -1,7 +1,7 @@
 //! What flows out of streamed calls: how each kind of stream ends, and grpc-go's texts for requests that can't be read.
 
 use crate::answers::{TOGETHER, append, append_begin, append_pieces};
-use crate::backend::{Pieces, Told};
+use crate::backend::Told;
 use crate::courtesy::PIECE;
 use crate::messages::{Messages, PREFIX, Unread};
 use crate::services::status;
@@ -16,38 +16,6 @@ use store::watch::Burst;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::Stream;
 use tonic::Status;
-
-/// A stream that ends by itself. One that was given up must not look like one that is complete.
-pub(crate) struct Finite<T> {
-    pieces: Pieces<T>,
-    ended: bool,
-}
-
-impl<T> Finite<T> {
-    pub fn new(pieces: Pieces<T>) -> Finite<T> {
-        Finite { pieces, ended: false }
-    }
-}
-
-impl<T> Stream for Finite<T> {
-    type Item = Result<T, Status>;
-
-    fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let this = self.get_mut();
-        if this.ended {
-            return Poll::Ready(None);
-        }
-        let piece = std::task::ready!(this.pieces.poll_recv(cx));
-        this.ended = !matches!(piece, Some(Ok(Some(_))));
-        Poll::Ready(match piece {
-            Some(Ok(piece)) => piece.map(Ok),
-            Some(Err(e)) => Some(Err(status(&e))),
-            None => Some(Err(Status::unavailable(
-                "oxetcd: the stream was given up, since nothing was taken from it for too long: read it faster, or ask again",
-            ))),
-        })
-    }
-}
 
 /// The responses of a watch stream: they end when a request can't be read, and when the member stops.
 pub(crate) struct Watching {
@@ -188,6 +156,11 @@ impl Stream for Watching {
             match std::task::ready!(this.told.poll_recv(cx)) {
                 Some(Told::Response(response)) => break (Responses::One(response), 1),
                 Some(Told::Burst(burst)) => this.burst = Some(Parts { burst, told: 0 }),
+                Some(Told::Revoked(why)) => {
+                    this.ended = true;
+                    // On Unavailable, clientv3 authenticates again and resumes its watchers, or reports why it cannot.
+                    return Poll::Ready(Some(Err(Status::unavailable(why.message()))));
+                }
                 None => {
                     this.ended = true;
                     // A member that stops: Unavailable, so that clients go on elsewhere. Canceled would end Go's
@@ -261,24 +234,6 @@ mod tests {
     use super::*;
     use tokio_stream::StreamExt as _;
     use tonic::Code;
-
-    #[tokio::test]
-    async fn a_stream_that_was_given_up_does_not_look_complete() {
-        let (out, pieces) = mpsc::channel(8);
-        out.send(Ok(Some(1))).await.unwrap();
-        out.send(Ok(Some(2))).await.unwrap();
-        drop(out);
-        let all: Vec<_> = Finite::new(pieces).collect().await;
-        assert_eq!(all.len(), 3);
-        assert_eq!(all[2].as_ref().unwrap_err().code(), Code::Unavailable);
-
-        let (out, pieces) = mpsc::channel(8);
-        out.send(Ok(Some(1))).await.unwrap();
-        out.send(Ok(None)).await.unwrap();
-        drop(out);
-        let all: Vec<Result<i32, Status>> = Finite::new(pieces).collect().await;
-        assert!(matches!(all[..], [Ok(1)]), "{all:?}");
-    }
 
     #[tokio::test]
     async fn a_watch_stream_ends_with_what_was_wrong_with_a_request_but_not_by_half_closing() {

@@ -39,6 +39,8 @@ pub struct User {
     /// Of users and roles when the token was signed; `None`: the credentials follow every change, as simple tokens and
     /// certificates do.
     pub revision: Option<u64>,
+    /// The auth revision at which the user logged in with a password; `None` for a client certificate.
+    pub login_revision: Option<u64>,
 }
 
 /// What a request needs before it is proposed or answered.
@@ -119,7 +121,7 @@ impl Who {
     /// What the caller claims to be; nobody while authentication is off.
     ///
     /// # Errors
-    /// The credentials are no good.
+    /// The credentials are invalid, or their user was deleted or given a new password after logging in.
     pub fn claim(&self, auth: &Auth) -> Result<Claim, Error> {
         if !auth.is_enabled() {
             return Ok(Claim::default());
@@ -128,10 +130,24 @@ impl Who {
             Who::Member => Ok(auth.root_claim()),
             Who::Stranger => Ok(Claim::default()),
             Who::Client(client) => {
-                let User { name, revision } = client.user.as_ref().map_err(Error::clone)?;
+                let User { name, revision, login_revision } = client.user.as_ref().map_err(Error::clone)?;
+                if login_revision.is_some_and(|login| auth.is_login_revoked(name, login)) {
+                    // The errors that Go etcd returns when such a JWT or simple token is used on a key.
+                    return Err(if revision.is_some() { Error::AuthOldRevision } else { Error::InvalidAuthToken });
+                }
                 Ok(Claim { user: name.clone(), revision: revision.unwrap_or(auth.revision()) })
             }
         }
+    }
+
+    /// Returns the principal for the rest of a stream or long wait that has already been authorized.
+    ///
+    /// It is checked against the user's current permissions. Unlike a JWT, unrelated auth changes do not invalidate it.
+    #[must_use]
+    pub fn long_lived(&self) -> Who {
+        let Who::Client(client) = self else { return self.clone() };
+        let user = client.user.clone().map(|user| User { revision: None, ..user });
+        Who::Client(Arc::new(Client { user, token: client.token.clone() }))
     }
 
     /// What the client showed, for members that have to see it again.
@@ -143,7 +159,7 @@ impl Who {
     }
 
     /// The claim of any user.
-    fn some_user(&self, auth: &Auth) -> Result<Claim, Error> {
+    pub(crate) fn some_user(&self, auth: &Auth) -> Result<Claim, Error> {
         let claim = self.claim(auth)?;
         match self {
             Who::Stranger if auth.is_enabled() => Err(Error::UserEmpty),
@@ -279,7 +295,7 @@ pub fn check_forwarded(
 
 /// # Errors
 /// Users and roles have changed since, or have not come to where the claim is.
-pub fn check_revision(claim: &Claim, auth: &Auth) -> Result<(), Error> {
+fn check_revision(claim: &Claim, auth: &Auth) -> Result<(), Error> {
     match claim.revision == 0 || claim.revision == auth.revision() {
         true => Ok(()),
         false => Err(Error::AuthOldRevision),

@@ -23,6 +23,7 @@ pub mod member;
 pub mod read;
 mod request;
 mod tokens;
+mod watch_access;
 
 pub use access::Who;
 pub use autocompact::{AutoCompactor, Policy};
@@ -33,3 +34,4 @@ pub use log_writer::{LogTask, LogWriter, Logged};
 pub use member::{Member, Output};
 pub use request::{Request, Response};
 pub use tokens::{TokenChange, Tokens, index as token_index};
+pub use watch_access::WatchAccess;

@@ -6,6 +6,7 @@
 //! └─ drawn         └─ the entry before the one that assigned it: who has applied less does not know the token yet
 //! ```
 
+use crate::access::User;
 use std::collections::BTreeMap;
 
 /// Expired tokens are looked for this often (etcd `simpleTokenTTLResolution`).
@@ -14,7 +15,7 @@ const SWEEP_MS: u64 = 1000;
 /// What happened to tokens, in the log's order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenChange {
-    Assigned { user: String, token: String },
+    Assigned { user: String, token: String, auth_revision: u64 },
     OfUserDropped { user: String },
     AllDropped,
 }
@@ -30,6 +31,7 @@ pub struct Tokens {
 #[derive(Debug)]
 struct Token {
     user: String,
+    auth_revision: u64,
     deadline_ms: u64,
 }
 
@@ -42,9 +44,9 @@ impl Tokens {
     /// Follows the log.
     pub fn change(&mut self, change: TokenChange, now_ms: u64) {
         match change {
-            TokenChange::Assigned { user, token } => {
+            TokenChange::Assigned { user, token, auth_revision } => {
                 self.sweep(now_ms);
-                self.known.insert(token, Token { user, deadline_ms: now_ms + self.ttl_ms });
+                self.known.insert(token, Token { user, auth_revision, deadline_ms: now_ms + self.ttl_ms });
             }
             TokenChange::OfUserDropped { user } => self.known.retain(|_, token| token.user != user),
             TokenChange::AllDropped => self.known.clear(),
@@ -52,10 +54,10 @@ impl Tokens {
     }
 
     /// Whose token it is, if it is good; then it lives on.
-    pub fn user(&mut self, token: &str, now_ms: u64) -> Option<String> {
+    pub fn user(&mut self, token: &str, now_ms: u64) -> Option<User> {
         let known = self.known.get_mut(token).filter(|known| known.deadline_ms >= now_ms)?;
         known.deadline_ms = now_ms + self.ttl_ms;
-        Some(known.user.clone())
+        Some(User { name: known.user.clone(), revision: None, login_revision: Some(known.auth_revision) })
     }
 
     fn sweep(&mut self, now_ms: u64) {
@@ -78,15 +80,19 @@ mod tests {
     use super::*;
 
     fn assigned(user: &str, token: &str) -> TokenChange {
-        TokenChange::Assigned { user: user.into(), token: token.into() }
+        TokenChange::Assigned { user: user.into(), token: token.into(), auth_revision: 7 }
+    }
+
+    fn user(name: &str) -> Option<User> {
+        Some(User { name: name.into(), revision: None, login_revision: Some(7) })
     }
 
     #[test]
     fn a_token_lives_as_long_as_it_is_used() {
         let mut tokens = Tokens::new(100);
         tokens.change(assigned("alice", "a.1"), 0);
-        assert_eq!(tokens.user("a.1", 90).as_deref(), Some("alice"));
-        assert_eq!(tokens.user("a.1", 190).as_deref(), Some("alice"));
+        assert_eq!(tokens.user("a.1", 90), user("alice"));
+        assert_eq!(tokens.user("a.1", 190), user("alice"));
         assert_eq!(tokens.user("a.1", 291), None);
         tokens.change(assigned("bob", "b.2"), 2000);
         assert_eq!(tokens.known.len(), 1, "what expired is forgotten");
@@ -100,7 +106,7 @@ mod tests {
         }
         tokens.change(TokenChange::OfUserDropped { user: "alice".into() }, 1);
         let users = ["a.1", "b.2", "c.3"].map(|token| tokens.user(token, 1));
-        assert_eq!(users, [None, None, Some("bob".into())]);
+        assert_eq!(users, [None, None, user("bob")]);
         tokens.change(TokenChange::AllDropped, 2);
         assert_eq!(tokens.user("c.3", 2), None);
     }

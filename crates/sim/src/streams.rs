@@ -8,7 +8,7 @@ use crate::watchers::{Spec, Watcher};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use pb::watch_request::RequestUnion;
-use server::Who;
+use server::{WatchAccess, Who};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 use store::watch::{Config, Effect, HistoryJob, HistoryResult, Hub, Input, StreamId};
@@ -83,6 +83,11 @@ pub const WISHES: [(&str, Wish); 5] = [
 /// Everything about watching.
 pub struct Streams {
     hub: Hub,
+    access: WatchAccess,
+    /// Users and roles of the member's newest published state.
+    auth: store::auth::Auth,
+    /// Set when the hub sent an event that the model does not allow its client to read.
+    leak: Option<String>,
     inbox: VecDeque<Input>,
     /// Places in the inbox; beyond it there is a gap.
     capacity: usize,
@@ -131,6 +136,9 @@ impl Streams {
         let progress_interval_ms = 300 + rng.below(2000);
         let mut streams = Streams {
             hub: new_hub(applied, progress_interval_ms),
+            access: WatchAccess::default(),
+            auth: applied.auth().clone(),
+            leak: None,
             inbox: VecDeque::new(),
             capacity: 2 + rng.below(20) as usize,
             gap: false,
@@ -173,6 +181,7 @@ impl Streams {
     /// The member came back: a new hub, and every client opens its stream again.
     pub fn restart(&mut self, applied: &Applied, now_ms: u64) {
         self.hub = new_hub(applied, self.progress_interval_ms);
+        (self.access, self.auth) = (WatchAccess::default(), applied.auth().clone());
         self.inbox.clear();
         (self.gap, self.job, self.want_prev) = (false, None, None);
         (0..self.clients.len()).for_each(|at| self.connect(at, now_ms));
@@ -232,6 +241,7 @@ impl Streams {
     // ---- the core's end, as `driver::hub::Feed` ---------------------------------------------------------------
 
     pub fn publish(&mut self, applied: &Applied, changes: Vec<Change>) {
+        self.auth = applied.auth().clone();
         if !self.gap {
             let input = Input::Published { revision: applied.revision(), term: applied.term(), changes };
             self.try_send(input);
@@ -245,7 +255,8 @@ impl Streams {
     }
 
     /// A leader's database took the place of the member's: what happened in between was not published.
-    pub fn lose(&mut self) {
+    pub fn lose(&mut self, applied: &Applied) {
+        self.auth = applied.auth().clone();
         self.gap = true;
     }
 
@@ -263,6 +274,12 @@ impl Streams {
     /// Handles up to `n` inputs, then gives credit and tells the time.
     pub fn pump(&mut self, n: usize, now_ms: u64, permit: Permit<'_>) {
         let mut effects = Vec::new();
+        for (stream, _) in self.access.review(&self.auth, &mut self.hub, &mut effects) {
+            if let Some(at) = self.clients.iter().position(|client| client.stream == stream) {
+                self.disconnect(at, now_ms);
+            }
+        }
+        self.carry_out(&mut effects, now_ms, permit);
         for client in &mut self.clients {
             while self.inbox.len() < self.capacity
                 && let Some(input) = client.requests.pop_front()
@@ -274,7 +291,7 @@ impl Streams {
             let Some(mut input) = self.inbox.pop_front() else { break };
             self.permit(&mut input, permit);
             self.hub.handle(input, &mut effects);
-            self.carry_out(&mut effects, now_ms);
+            self.carry_out(&mut effects, now_ms, permit);
         }
         for at in 0..self.clients.len() {
             let client = &mut self.clients[at];
@@ -285,28 +302,34 @@ impl Streams {
             }
         }
         self.hub.handle(Input::Tick { now_ms }, &mut effects);
-        self.carry_out(&mut effects, now_ms);
+        self.carry_out(&mut effects, now_ms, permit);
     }
 
     /// As the driver's hub: who may watch is looked up when the request is handled.
     fn permit(&mut self, input: &mut Input, permit: Permit<'_>) {
+        if let Input::Close { stream } = input {
+            self.access.closed(*stream);
+        }
         let Input::Request { stream, request, permitted } = input else { return };
         let Some(RequestUnion::CreateRequest(r)) = &request.request_union else { return };
         let Some(client) = self.clients.iter_mut().find(|client| client.stream == *stream) else { return };
         let permission = permit(&client.who, r);
         *permitted = permission.seen.clone();
+        if permitted.is_ok() {
+            self.access.permitted(*stream, &client.who);
+        }
         client.permissions.push_back(permission);
     }
 
-    fn carry_out(&mut self, effects: &mut Vec<Effect>, now_ms: u64) {
+    fn carry_out(&mut self, effects: &mut Vec<Effect>, now_ms: u64, permit: Permit<'_>) {
         for effect in std::mem::take(effects) {
             match effect {
-                Effect::Send { stream, response } => self.send(stream, vec![response], now_ms),
+                Effect::Send { stream, response } => self.send(stream, vec![response], now_ms, permit),
                 Effect::SendBurst { stream, burst } => {
                     let places = self.clients.iter().find(|c| c.stream == stream).map_or(0, |c| c.outstanding.len());
                     assert!(places < OUTBOX_MAX, "events are put into a full outbox");
                     self.full_outboxes += u64::from(places + 1 == OUTBOX_MAX);
-                    self.send(stream, burst.responses().collect(), now_ms);
+                    self.send(stream, burst.responses().collect(), now_ms, permit);
                 }
                 Effect::ReadHistory { job } => {
                     assert!(self.job.is_none(), "the hub asks for one history read at a time");
@@ -317,9 +340,16 @@ impl Streams {
         }
     }
 
-    fn send(&mut self, stream: StreamId, responses: Vec<pb::WatchResponse>, now_ms: u64) {
+    fn send(&mut self, stream: StreamId, responses: Vec<pb::WatchResponse>, now_ms: u64, permit: Permit<'_>) {
         let Some(at) = self.clients.iter().position(|c| c.stream == stream) else { return };
         let client = &mut self.clients[at];
+        let who = client.who.long_lived();
+        for kv in responses.iter().flat_map(|response| &response.events).filter_map(|event| event.kv.as_ref()) {
+            let key = pb::WatchCreateRequest { key: kv.key.clone(), ..Default::default() };
+            if let Err(e) = permit(&who, &key).expected {
+                self.leak = Some(format!("watch stream {}: {kv:?} was sent after a revocation ({e})", stream.0));
+            }
+        }
         if client.responses.len() >= CHANNEL {
             return self.disconnect(at, now_ms);
         }
@@ -384,6 +414,9 @@ impl Streams {
     }
 
     fn read_all(&mut self, at: usize, model: &Model) -> Result<(), String> {
+        if let Some(leak) = self.leak.take() {
+            return Err(leak);
+        }
         for response in std::mem::take(&mut self.clients[at].responses).into_iter().flatten() {
             let stream = self.clients[at].stream;
             self.take(at, response, model).map_err(|e| format!("watch stream {}: {e}", stream.0))?;
@@ -425,6 +458,14 @@ impl Streams {
     fn canceled(&mut self, at: usize, response: &pb::WatchResponse, model: &Model) -> Result<(), String> {
         let client = &mut self.clients[at];
         let id = response.watch_id;
+        if response.cancel_reason.ends_with(api::Error::PermissionDenied.message()) {
+            // Watching again must be refused too, unless the permission has been granted again since.
+            let watcher = client.watchers.remove(&id).ok_or(format!("{response:?} for an unknown watcher"))?;
+            let request =
+                pb::WatchCreateRequest { start_revision: watcher.cursor, watch_id: 0, ..watcher.spec.request };
+            self.create(at, Spec { request });
+            return Ok(());
+        }
         if response.compact_revision == 0 {
             let asked = client.canceling.iter().position(|asked| *asked == id);
             let asked = asked.ok_or(format!("{response:?}, which nobody asked for"))?;

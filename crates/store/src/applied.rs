@@ -306,12 +306,11 @@ impl Applied {
         Ok(pb::TxnResponse { header: Some(self.header()), succeeded, responses })
     }
 
-    /// A chunked range (semantics 2.11–2.14).
-    pub fn range_stream(
-        self: &Arc<Self>,
-        r: &pb::RangeRequest,
-        max_request_bytes: usize,
-    ) -> Result<RangeStream, Error> {
+    /// Starts a RangeStream at the requested revision, or at this state's. Chunks aim for `max_request_bytes` each.
+    ///
+    /// # Errors
+    /// `Unimplemented` for a custom sort order or a revision filter, as in Go etcd.
+    pub fn range_stream(&self, r: &pb::RangeRequest, max_request_bytes: usize) -> Result<RangeStream, Error> {
         let unimplemented = |text: &'static str| Err(api::Error::Coded(api::Code::Unimplemented, text.into()).into());
         if !is_default_order(r) {
             return unimplemented("RangeStream does not support custom sort orders");
@@ -327,7 +326,7 @@ impl Applied {
         // Without an order, but by another target than keys, it is sorted all the same. Go's chunks lose pairs then: each goes
         // on behind the last key of the one before.
         let chunk = if r.sort_target == 0 { 10 } else { PAIRS_MAX };
-        Ok(RangeStream { applied: self.clone(), request, sent: 0, chunk, max: max_request_bytes, done: false })
+        Ok(RangeStream { header: self.header(), request, sent: 0, chunk, max: max_request_bytes, done: false })
     }
 
     /// The hashes of the last compactions, ten at most.
@@ -702,43 +701,78 @@ fn compare_one(c: &pb::Compare, kv: &KeyValue) -> bool {
 /// More pairs than a store can have.
 const PAIRS_MAX: i64 = 1 << 40;
 
-/// Whoever gets chunks says when he has had enough.
-fn unconditional(pace: Pace<'_>, bytes: usize) -> bool {
-    pace(bytes);
-    true
-}
-
-/// A range handed out in chunks of keys, all at one revision.
+/// A cursor that returns a range in chunks, all at one revision.
+///
+/// It holds no state of the store, so an idle cursor pins nothing. Each chunk is read from the state passed in, which must
+/// not be older than the one that created the cursor.
 #[derive(Debug)]
 pub struct RangeStream {
-    applied: Arc<Applied>,
+    /// The header of the state that created the cursor; it is sent with the last chunk.
+    header: pb::ResponseHeader,
+    /// The rest of the range.
     request: pb::RangeRequest,
+    /// Keys returned so far.
     sent: i64,
+    /// Maximum number of keys in the next chunk.
     chunk: i64,
+    /// Target size of a chunk, in bytes.
     max: usize,
     done: bool,
 }
 
 impl RangeStream {
-    /// The next chunk; the last one has header, count and more.
-    pub fn next_chunk(&mut self, pace: Pace<'_>) -> Result<Option<pb::RangeResponse>, Error> {
+    /// Returns whether the last chunk has been returned.
+    pub fn is_done(&self) -> bool {
+        self.done
+    }
+
+    /// Returns the next chunk, or `None` after the last one, which carries the header, `count` and `more`.
+    ///
+    /// # Errors
+    /// `Compacted` if the stream's revision has been compacted since the previous chunk, as in Go etcd.
+    pub fn next_chunk(&mut self, applied: &Applied, pace: Pace<'_>) -> Result<Option<pb::RangeResponse>, Error> {
         if self.done {
             return Ok(None);
         }
+        let never_cancel = |bytes| {
+            pace(bytes);
+            true
+        };
+        self.read(applied, &applied.unhurried(&never_cancel), &self.next_request()).map(Some)
+    }
+
+    /// Returns the next chunk if it can be read under the limits of [`Applied::quick_range`]. Otherwise returns `None` and
+    /// leaves the cursor unchanged.
+    pub fn quick_chunk(&mut self, applied: &Applied) -> Option<Result<pb::RangeResponse, Error>> {
+        let r = self.next_request();
+        if self.done || !applied.is_small(&r) {
+            return None;
+        }
+        at_once(self.read(applied, &AtOnce::new(&applied.backend), &r))
+    }
+
+    fn next_request(&self) -> pb::RangeRequest {
         let left = if self.request.limit > 0 { self.request.limit - self.sent } else { i64::MAX };
-        let mut r = self.request.clone();
-        r.limit = self.chunk.min(left);
-        let at = self.applied.readable(r.revision)?;
-        let mut part = part(&self.applied.keys, &self.applied.unhurried(&|bytes| unconditional(pace, bytes)), &r, at)?;
+        pb::RangeRequest { limit: self.chunk.min(left), ..self.request.clone() }
+    }
+
+    fn read<R: Records>(
+        &mut self,
+        applied: &Applied,
+        records: &R,
+        r: &pb::RangeRequest,
+    ) -> Result<pb::RangeResponse, R::Error> {
+        let at = applied.readable(r.revision)?;
+        let mut part = part(&applied.keys, records, r, at)?;
         self.sent += part.response.kvs.len() as i64;
         let exhausted = !part.response.more || self.sent >= self.request.limit && self.request.limit > 0;
         if exhausted {
             self.done = true;
-            part.response.header = Some(self.applied.header());
+            part.response.header = Some(self.header);
             // Only here, as Go: counting with every chunk would go through the whole range as often.
-            part.count_all(&self.applied.keys, &r, at, at >= self.applied.revision);
+            part.count_all(&applied.keys, r, at, at >= applied.revision);
             part.response.count += self.sent - part.response.kvs.len() as i64;
-            return Ok(Some(part.response));
+            return Ok(part.response);
         }
         let mut response = part.response;
         let size = response.encoded_len();
@@ -753,7 +787,7 @@ impl RangeStream {
             self.request.key = next.into();
         }
         (response.more, response.count) = (false, 0);
-        Ok(Some(response))
+        Ok(response)
     }
 }
 

@@ -88,6 +88,7 @@ pub enum Effect {
     TokenAssigned {
         user: String,
         token: String,
+        auth_revision: u64,
     },
     /// The user was deleted, or has another password: his tokens are no longer good.
     TokensOfUserDropped {

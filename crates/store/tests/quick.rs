@@ -176,7 +176,7 @@ fn a_stream_is_what_a_range_would_be() {
     for r in std::iter::repeat_with(|| rng.request()).take(3000) {
         let Ok(mut stream) = applied.range_stream(&r, 500) else { continue };
         let (mut kvs, mut chunks) = (Vec::new(), 0);
-        while let Ok(Some(chunk)) = stream.next_chunk(&|_| ()) {
+        while let Ok(Some(chunk)) = stream.next_chunk(&applied, &|_| ()) {
             kvs.extend(chunk.kvs);
             chunks += 1;
         }
@@ -184,6 +184,30 @@ fn a_stream_is_what_a_range_would_be() {
         streamed += usize::from(chunks > 1);
     }
     assert!(streamed > 50, "only {streamed} had more than one chunk");
+}
+
+#[test]
+fn a_stream_keeps_its_revision_across_states_until_it_is_compacted() {
+    let mut world = World::new(Options::default());
+    for n in 0..40 {
+        world.put(&format!("{n:02}"), "old").unwrap();
+    }
+    let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..pb::RangeRequest::default() };
+    let (applied, _) = world.publish();
+    let whole = applied.range(&all).unwrap();
+    let [mut stream, mut overtaken] = [(); 2].map(|()| applied.range_stream(&all, 500).unwrap());
+    let mut chunks = vec![stream.quick_chunk(&applied).expect("ten small keys").unwrap()];
+    while !stream.is_done() {
+        world.put("39", "new").unwrap();
+        world.put("385", "new").unwrap();
+        world.delete("38").unwrap();
+        chunks.extend(stream.next_chunk(&world.publish().0, &|_| ()).unwrap());
+    }
+    let kvs = chunks.iter().flat_map(|chunk| chunk.kvs.clone()).collect();
+    assert_eq!(pb::RangeResponse { kvs, ..chunks.pop().unwrap() }, whole);
+    world.compact(applied.revision() + 1);
+    let failed = overtaken.next_chunk(&world.publish().0, &|_| ());
+    assert!(matches!(failed, Err(store::Error::Refused(api::Error::Compacted))), "{failed:?}");
 }
 
 /// Records lie in the order of revisions: read so, a list of everything touches each page once, whatever the order of its keys.

@@ -6,6 +6,7 @@ use crate::{Shape, Target};
 use api::pb::etcdserverpb as pb;
 use api::raft::Message;
 use bytes::{Bytes, BytesMut};
+use futures_util::future::BoxFuture;
 use http::HeaderValue;
 use prost::Message as _;
 use rpc::peer::{
@@ -13,7 +14,7 @@ use rpc::peer::{
     Local, MemberInfo, Timeouts, Transport, Url, codec,
 };
 use rpc::{Answer, Caller, Limits, Member, Pieces, WatchStream, decoders};
-use server::Request;
+use server::{Request, Who};
 use std::collections::BTreeSet;
 use std::io::{self, Write as _};
 use std::sync::{Arc, LazyLock};
@@ -73,11 +74,11 @@ impl Member for Nobody {
     }
 
     fn range_stream(&self, _: Caller, _: pb::RangeRequest) -> Pieces<pb::RangeStreamResponse> {
-        mpsc::channel(1).1
+        Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
     fn snapshot(&self, _: Caller) -> Pieces<pb::SnapshotResponse> {
-        mpsc::channel(1).1
+        Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
     fn watch(&self, _: Caller) -> WatchStream {
@@ -88,6 +89,14 @@ impl Member for Nobody {
             drop(out);
         });
         WatchStream { requests, responses, taken: Arc::default() }
+    }
+
+    fn authenticate(&self, _: Caller) -> BoxFuture<'static, Who> {
+        Box::pin(std::future::ready(Who::Stranger))
+    }
+
+    fn write_revoked(&self, _: Who, _: Bytes) -> BoxFuture<'static, api::Error> {
+        Box::pin(std::future::pending())
     }
 
     fn leader_known(&self) -> watch::Receiver<bool> {

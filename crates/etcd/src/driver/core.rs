@@ -384,9 +384,14 @@ impl Core {
                 }
                 // They went first.
                 Output::Tokens(_) => {}
-                Output::Snapshot { ticket } => self.readers.run(Job::Snapshot { ticket }),
+                Output::Snapshot { ticket: Ticket::Image(out) } => {
+                    let applied = self.member.applied();
+                    let version = applied.storage_version().unwrap_or_default().to_owned();
+                    drop(out.send(Ok((self.shared.images.open(|| applied.image()), version))));
+                }
+                Output::Snapshot { ticket } => ticket.answer(Err(api::Error::Other("not a snapshot stream".into()))),
                 Output::Published { applied, changes } => {
-                    self.shared.applied.store(applied.clone());
+                    self.shared.publish(applied.clone());
                     published.push((applied, changes));
                 }
                 Output::Checkpoint(job) => {
@@ -403,7 +408,7 @@ impl Core {
                 Output::MembersChanged => changed = true,
                 Output::SendSnapshot { message, applied } => self.peers.send_snapshot(message, &applied),
                 Output::Replaced { applied } => {
-                    self.shared.applied.store(applied);
+                    self.shared.publish(applied);
                     self.hub.lose();
                 }
                 Output::AskVersions => self.forwarder.ask_versions(self.own.clone()),
@@ -450,6 +455,7 @@ pub fn checkpointer(
         match job.run(&pace) {
             Ok(done) => {
                 let took = begun.elapsed().as_secs_f64();
+                shared.images.committed();
                 metrics::DEFRAG_INFLIGHT.set(0);
                 metrics::SNAPSHOT_APPLY.set(0);
                 match kind {

@@ -3,10 +3,11 @@
 use super::auth::{self, Judged};
 use super::post::{self, Home};
 use super::readers::Readers;
-use super::{Inbox, Shared, Ticket, core, hub};
+use super::{Inbox, Shared, Ticket, core, hub, streams};
 use crate::config::Url;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use rpc::metrics::Figures;
 use rpc::peer::Transport;
 use rpc::{Answer, Caller, Pieces, WatchStream};
@@ -14,12 +15,8 @@ use server::{Request, Response, Who};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::TrySendError;
-use tokio::sync::{Notify, mpsc, oneshot, watch};
-
-/// Chunks of a RangeStream that may wait for the transport; each has about `--max-request-bytes`.
-const CHUNKS: usize = 4;
-/// … and pieces of a database snapshot, of 32 KiB.
-const IMAGE_PIECES: usize = 32;
+use store::auth::Wish;
+use tokio::sync::{Notify, oneshot, watch};
 
 /// Hands requests of one network thread to the core's.
 #[derive(Clone)]
@@ -85,7 +82,7 @@ impl Door {
 
     fn take(&self, ticket: Ticket, who: Who, request: Request) {
         match request {
-            Request::Range(range) if self.is_answered_here(&range, &who) && matches!(ticket, Ticket::Unary { .. }) => {
+            Request::Range(range) if self.is_answered_here(&range, &who) && !matches!(ticket, Ticket::Then(_)) => {
                 match store::validate::check_range(&range) {
                     Ok(()) => post::run(&self.shared, &self.readers, ticket, who, Request::Range(range)),
                     Err(e) => ticket.answer(Err(e)),
@@ -170,15 +167,47 @@ impl rpc::Member for Door {
     }
 
     fn range_stream(&self, caller: Caller, request: pb::RangeRequest) -> Pieces<pb::RangeStreamResponse> {
-        let (out, chunks) = mpsc::channel(CHUNKS);
-        self.admit(caller, Ticket::Chunks(out), Request::Range(request));
-        chunks
+        let (out, admitted) = oneshot::channel();
+        self.admit(caller, Ticket::Chunks { out, home: self.home }, Request::Range(request.clone()));
+        streams::range(self.shared.clone(), self.readers.clone(), admitted, request)
     }
 
     fn snapshot(&self, caller: Caller) -> Pieces<pb::SnapshotResponse> {
-        let (out, image) = mpsc::channel(IMAGE_PIECES);
-        self.admit(caller, Ticket::Image(out), Request::Snapshot(pb::SnapshotRequest {}));
-        image
+        let this = self.clone();
+        streams::snapshot(self.shared.clone(), self.readers.clone(), async move {
+            if !this.shared.catch_up().await {
+                return Err(api::Error::Timeout);
+            }
+            let who = this.authenticate(caller).await;
+            let (out, opened) = oneshot::channel();
+            this.take(Ticket::Image(out), who.clone(), Request::Snapshot(pb::SnapshotRequest {}));
+            let (image, version) = opened.await.unwrap_or(Err(api::Error::Stopped))?;
+            Ok((who, image, version))
+        })
+    }
+
+    fn authenticate(&self, caller: Caller) -> BoxFuture<'static, Who> {
+        let shared = self.shared.clone();
+        Box::pin(async move { shared.auth.judge_patiently(&caller, || shared.applied.load_full()).await })
+    }
+
+    fn write_revoked(&self, who: Who, key: Bytes) -> BoxFuture<'static, api::Error> {
+        let shared = self.shared.clone();
+        let mut changes = shared.auth_changed.subscribe();
+        let check = move || {
+            let applied = shared.applied.load();
+            applied.auth().check(&who.claim(applied.auth())?, &key, &[], Wish::Write)
+        };
+        Box::pin(async move {
+            loop {
+                if let Err(why) = check() {
+                    return why;
+                }
+                if changes.changed().await.is_err() {
+                    return api::Error::Stopped;
+                }
+            }
+        })
     }
 
     fn watch(&self, caller: Caller) -> WatchStream {

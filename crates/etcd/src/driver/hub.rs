@@ -13,7 +13,7 @@ use super::{Clock, Shared, core};
 use api::pb::etcdserverpb as pb;
 use pb::watch_request::RequestUnion;
 use rpc::{Caller, Told, metrics};
-use server::{Who, access};
+use server::{WatchAccess, Who, access};
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -262,6 +262,7 @@ impl Outlet {
 /// The hub's thread.
 pub struct Runner {
     hub: Hub,
+    access: WatchAccess,
     inputs: Receiver<Message>,
     outlets: BTreeMap<u64, Outlet>,
     /// Those that responses wait in, perhaps.
@@ -300,6 +301,7 @@ impl Runner {
     ) -> Runner {
         Runner {
             hub,
+            access: WatchAccess::default(),
             inputs,
             outlets: BTreeMap::new(),
             waiting: BTreeSet::new(),
@@ -386,6 +388,9 @@ impl Runner {
 
     fn handle(&mut self, message: Message, effects: &mut Vec<Effect>) {
         let now_ms = self.clock.now_ms();
+        // The core publishes a state before its events, so this one is at least as new as the message.
+        let applied = self.shared.applied.load();
+        self.review_access(&applied, effects);
         let input = match message {
             Message::Open { stream, responses, taken, alive } => {
                 if self.outlets.is_empty() {
@@ -396,11 +401,12 @@ impl Runner {
             }
             Message::Request { stream, who, request, permit } => {
                 drop(permit);
-                let permitted = self.permitted(&who, &request);
+                let permitted = self.authorize(stream, &who, &request, &applied);
                 Input::Request { stream, request: *request, permitted }
             }
             Message::Close { stream } => {
                 self.outlets.remove(&stream.0);
+                self.access.closed(stream);
                 if self.outlets.is_empty() {
                     self.feed.watched.store(false, Ordering::SeqCst);
                 }
@@ -414,10 +420,27 @@ impl Runner {
         self.carry_out(effects);
     }
 
-    fn permitted(&self, who: &Who, request: &pb::WatchRequest) -> Result<(), api::Error> {
-        match &request.request_union {
-            Some(RequestUnion::CreateRequest(r)) => access::check_watch(who, r, &self.shared.applied.load()),
-            _ => Ok(()),
+    fn authorize(
+        &mut self,
+        stream: StreamId,
+        who: &Who,
+        request: &pb::WatchRequest,
+        applied: &Applied,
+    ) -> Result<(), api::Error> {
+        if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
+            access::check_watch(who, create, applied)?;
+            self.access.permitted(stream, who);
+        }
+        Ok(())
+    }
+
+    /// Ends the watchers and streams that have lost their access in `applied`.
+    fn review_access(&mut self, applied: &Applied, effects: &mut Vec<Effect>) {
+        for (stream, why) in self.access.review(applied.auth(), &mut self.hub, effects) {
+            if let Some(outlet) = self.outlets.get_mut(&stream.0) {
+                outlet.send(Told::Revoked(why), 1);
+                self.waiting.insert(stream.0);
+            }
         }
     }
 

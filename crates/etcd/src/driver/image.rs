@@ -1,124 +1,250 @@
-//! Database images on their way out, to users (`snapshot save`) and to peers.
+//! Database snapshots that are being sent to clients (`snapshot save`) and to peers.
 //!
-//! What commits free is kept for an image that is being read, and the database file grows by it. Past what a copy of the
-//! image's rest would take, the copy is the cheaper one: the rest moves to a file, and the pages are let go of. So a slow
-//! taker costs at most the size of the database, and no more than [`HELD_MIN`] for one that is quick.
+//! An open snapshot pins the backend pages that later commits free, so the database file grows while the receiver is slow.
+//! After each commit the spooler thread bounds that cost, whether or not the receiver is reading:
+//!
+//! * A snapshot that pins too much is spooled: its unread part is copied to an unlinked file and its pages are released.
+//! * If there is no space for that, snapshots whose receivers have stalled are aborted. One that is being read never is.
+//! * A snapshot that has not been read for [`IDLE_MAX`] is aborted.
 
 use super::Shared;
-use super::courtesy::Courtesy;
+use crossbeam_channel::{Receiver, Sender, bounded};
 use disk::RealDisk;
-use std::io;
+use parking_lot::Mutex;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use std::{fmt, io};
+use store::Image;
 
-/// Bytes that may be kept for an image, however little of it is left.
-const HELD_MIN: u64 = 64 << 20;
+/// Pinning this many bytes is not worth a copy, unless the quota is near.
+const PINNED_MIN: u64 = 64 << 20;
+/// Snapshots may pin one part in this many of the space left under the quota. The rest absorbs writes during the copy.
+const HEADROOM_PARTS: u64 = 4;
+/// A receiver counts as stalled after this long without a read, which matters only when spool space runs out.
+const STALLED: Duration = Duration::from_millis(500);
+/// A snapshot is aborted after this long without a read, because it holds disk space.
+const IDLE_MAX: Duration = Duration::from_secs(300);
+/// Interval between checks while snapshots are open and nothing is committed.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Bytes between two looks at what is kept: a look goes through all that was freed.
-const LOOK: u64 = 1 << 20;
+/// Numbers spool files, which have a name only for a moment.
+static SPOOL_FILES: AtomicU64 = AtomicU64::new(0);
 
-/// Copies have names for a moment; each gets its own.
-static COPIES: AtomicU64 = AtomicU64::new(0);
+/// The open snapshots of a member.
+pub struct Images {
+    /// Directory for spool files. The next start removes leftovers.
+    folder: PathBuf,
+    open: Mutex<Vec<Arc<Mutex<State>>>>,
+    wake: Sender<()>,
+    woken: Receiver<()>,
+}
 
-/// An image that knows when to become a copy.
+#[derive(Debug)]
+struct State {
+    /// The source of reads; `None` once aborted.
+    image: Option<Arc<Image>>,
+    /// A second handle on the same pages, so that the spooler can copy them without blocking reads. `None` once spooling
+    /// has been attempted.
+    spare: Option<Image>,
+    /// Size of the spool file in bytes; 0 without one.
+    spooled: u64,
+    /// End of the last read. Earlier bytes are not needed again.
+    offset: u64,
+    last_read: Instant,
+    /// The receiver has read everything, or is gone.
+    finished: bool,
+}
+
+/// Limits for one pass of the spooler, in bytes.
+#[derive(Clone, Copy, Debug)]
+struct Limits {
+    /// How much a snapshot may pin before the quota is at risk.
+    pinned: u64,
+    /// Total size of all spool files.
+    spool: u64,
+}
+
+/// An open snapshot, to be read in order.
+#[derive(Debug)]
 pub struct Outgoing {
-    image: store::Image,
-    room: Room,
-    /// The offset of the next look.
-    look: u64,
-    /// A copy failed, and that was said.
-    given_up: bool,
+    state: Arc<Mutex<State>>,
+    size: u64,
+    wake: Sender<()>,
 }
 
-/// Where copies go.
-#[derive(Clone)]
-pub struct Room {
-    pub folder: PathBuf,
-    pub held_min: u64,
+/// Why a snapshot could not be read.
+#[derive(Debug)]
+pub enum ReadError {
+    /// The spooler released the snapshot because its receiver had stalled.
+    Aborted,
+    Disk(store::Error),
 }
 
-impl Room {
-    /// In a folder of the member's file system, whose leftovers the next start removes.
-    pub fn in_folder(folder: PathBuf) -> Room {
-        Room { folder, held_min: HELD_MIN }
+impl fmt::Display for ReadError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ReadError::Aborted => f.write_str("oxetcd: snapshot aborted because the receiver stopped reading"),
+            ReadError::Disk(e) => e.fmt(f),
+        }
     }
+}
+
+/// Runs the spooler for the life of the process.
+pub fn run_spooler(shared: &Shared) {
+    let images = &shared.images;
+    loop {
+        let timeout = if images.open.lock().is_empty() { Duration::MAX } else { CHECK_INTERVAL };
+        // A timeout leads to the same check as a wake-up.
+        let _ = images.woken.recv_timeout(timeout);
+        let quota = u64::try_from(shared.quota).unwrap_or(u64::MAX);
+        let in_use = shared.standing.lock().db_in_use.unsigned_abs();
+        // Twice the quota, so that a snapshot of a full database fits beside another.
+        let limits = Limits { pinned: quota.saturating_sub(in_use) / HEADROOM_PARTS, spool: quota.saturating_mul(2) };
+        images.enforce(limits, Instant::now());
+    }
+}
+
+impl Images {
+    /// Creates an empty set whose spool files go in `folder`.
+    pub fn new(folder: PathBuf) -> Images {
+        let (wake, woken) = bounded(1);
+        Images { folder, open: Mutex::default(), wake, woken }
+    }
+
+    /// Opens a snapshot. Each call of `image` must return the same state of the backend.
+    pub fn open(&self, image: impl Fn() -> Image) -> Outgoing {
+        let (image, spare) = (Arc::new(image()), Some(image()));
+        let size = image.len();
+        let state =
+            State { image: Some(image), spare, spooled: 0, offset: 0, last_read: Instant::now(), finished: false };
+        let state = Arc::new(Mutex::new(state));
+        self.open.lock().push(state.clone());
+        wake(&self.wake);
+        Outgoing { state, size, wake: self.wake.clone() }
+    }
+
+    /// Notifies the spooler of a backend commit, which may have freed pages that snapshots pin.
+    pub fn committed(&self) {
+        if !self.open.lock().is_empty() {
+            wake(&self.wake);
+        }
+    }
+
+    fn enforce(&self, limits: Limits, now: Instant) {
+        let idle = |state: &Mutex<State>| now.saturating_duration_since(state.lock().last_read);
+        let mut open = self.open.lock().clone();
+        for state in &open {
+            if state.lock().finished {
+                release(state);
+            } else if idle(state) >= IDLE_MAX {
+                abort(state, "the receiver has been idle for too long");
+            }
+        }
+        // The most recently read snapshots get spool space first.
+        open.sort_by_cached_key(|state| idle(state));
+        for (position, state) in open.iter().enumerate() {
+            let Some(image) = state.lock().image.clone() else { continue };
+            let offset = state.lock().offset;
+            let (pinned, rest) = (image.held_bytes(), image.len() - offset);
+            drop(image);
+            if pinned <= limits.pinned.min(rest.max(PINNED_MIN)) {
+                continue;
+            }
+            let fits = || open.iter().map(|state| state.lock().spooled).sum::<u64>() + rest <= limits.spool;
+            let is_stalled = idle(state) >= STALLED;
+            for other in open[position + 1..].iter().rev() {
+                if !is_stalled && !fits() && idle(other) >= STALLED && other.lock().spooled > 0 {
+                    abort(other, "another snapshot needs its spool space");
+                }
+            }
+            if !(fits() && self.spool(state, offset, rest)) && is_stalled && pinned > limits.pinned {
+                abort(state, "it pins too much of the backend quota and cannot be spooled");
+            }
+        }
+        self.open.lock().retain(|state| state.lock().image.is_some());
+    }
+
+    /// Copies the `rest` bytes from `offset` to a spool file and releases the pages. Returns whether it succeeded.
+    fn spool(&self, state: &Mutex<State>, offset: u64, rest: u64) -> bool {
+        let disk = RealDisk::shared();
+        // Leave at least as much for the WAL and the backend.
+        if !disk.available(&self.folder).is_ok_and(|available| available / 2 >= rest) {
+            return false;
+        }
+        let Some(mut image) = state.lock().spare.take() else { return false };
+        let path = self.folder.join(format!("tmp.image.{}", SPOOL_FILES.fetch_add(1, Ordering::Relaxed)));
+        // Not throttled, because the database file grows until the copy is complete.
+        if let Err(error) = image.move_to(&*disk, &path, offset, &|_| ()) {
+            tracing::warn!(path = %path.display(), %error, "failed to spool database snapshot");
+            return false;
+        }
+        tracing::info!(bytes = rest, "spooled database snapshot for a slow receiver");
+        let mut state = state.lock();
+        state.spooled = rest;
+        let pages = state.image.replace(Arc::new(image));
+        drop(state);
+        drop(pages);
+        true
+    }
+}
+
+fn wake(spooler: &Sender<()>) {
+    // A full channel already holds a wake-up.
+    let _ = spooler.try_send(());
+}
+
+fn abort(state: &Mutex<State>, reason: &str) {
+    tracing::warn!(reason, "aborted sending database snapshot");
+    release(state);
+}
+
+fn release(state: &Mutex<State>) {
+    let mut state = state.lock();
+    state.spooled = 0;
+    let handles = (state.image.take(), state.spare.take());
+    // Closing a large unlinked file is slow, so it must not happen under the lock.
+    drop(state);
+    drop(handles);
 }
 
 impl Outgoing {
-    pub fn new(image: store::Image, room: Room) -> Outgoing {
-        Outgoing { image, room, look: LOOK, given_up: false }
-    }
-
-    /// Bytes of the whole image.
+    /// Returns the size of the snapshot in bytes.
     pub fn size(&self) -> u64 {
-        self.image.len()
+        self.size
     }
 
-    /// Fills `buffer` from `offset`. What lies before an offset that was read or [relieved](Self::relieve) may not be there
-    /// any more.
+    /// Fills `buffer` from `offset`, which must not be before the end of the previous read.
     ///
     /// # Errors
-    /// The disk failed.
-    pub fn read_at(&mut self, buffer: &mut [u8], offset: u64, pace: store::Pace<'_>) -> io::Result<()> {
-        if offset >= self.look {
-            self.relieve(offset, pace);
-        }
-        self.image.read_at(buffer, offset).map_err(io::Error::other)
-    }
-
-    /// Moves what lies behind `offset` to a copy if it is time.
-    pub fn relieve(&mut self, offset: u64, pace: store::Pace<'_>) {
-        self.look = offset + LOOK;
-        let rest = self.image.len().saturating_sub(offset);
-        let held = self.image.held_bytes();
-        if self.given_up || held <= rest.max(self.room.held_min) {
-            return;
-        }
-        match self.copy(offset, rest, pace) {
-            Ok(()) => {
-                tracing::info!(held, rest, "what is left of a database image was copied: its pages are free again")
-            }
-            Err(why) => {
-                self.given_up = true;
-                tracing::warn!(held, rest, error = %why, "a database image keeps its pages: its rest could not be copied");
-            }
-        }
-    }
-
-    fn copy(&mut self, offset: u64, rest: u64, pace: store::Pace<'_>) -> Result<(), String> {
-        let Room { folder, .. } = &self.room;
-        let disk = RealDisk::shared();
-        let available = disk.available(folder).map_err(|e| e.to_string())?;
-        // The log and the next checkpoints need room too.
-        if available / 2 < rest {
-            return Err(format!("{available} bytes are available in {}", folder.display()));
-        }
-        let name = format!("tmp.image.{}", COPIES.fetch_add(1, Ordering::Relaxed));
-        self.image.move_to(&*disk, &folder.join(name), offset, pace).map_err(|e| e.to_string())
+    /// The snapshot was aborted, or the disk failed.
+    pub fn read(&self, offset: u64, buffer: &mut [u8]) -> Result<(), ReadError> {
+        let image = self.state.lock().image.clone().ok_or(ReadError::Aborted)?;
+        image.read_at(buffer, offset).map_err(|e| ReadError::Disk(e.into()))?;
+        let mut state = self.state.lock();
+        (state.offset, state.last_read) = (offset + buffer.len() as u64, Instant::now());
+        // A peer keeps the handle until it has stored the snapshot, which can take minutes.
+        state.finished = state.offset == self.size;
+        Ok(())
     }
 }
 
-/// An image for a peer.
-pub struct ForPeer {
-    image: parking_lot::Mutex<Outgoing>,
-    shared: Arc<Shared>,
-}
-
-impl ForPeer {
-    pub fn new(image: Outgoing, shared: Arc<Shared>) -> ForPeer {
-        ForPeer { image: parking_lot::Mutex::new(image), shared }
+impl Drop for Outgoing {
+    fn drop(&mut self) {
+        // The spooler releases the snapshot, because this may be a network thread.
+        self.state.lock().finished = true;
+        wake(&self.wake);
     }
 }
 
-impl rpc::peer::Image for ForPeer {
+impl rpc::peer::Image for Outgoing {
     fn len(&self) -> u64 {
-        self.image.lock().size()
+        self.size
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        let courtesy = Courtesy::new(self.shared.clone());
-        self.image.lock().read_at(buffer, offset, &|bytes| courtesy.step(bytes))
+        self.read(offset, buffer).map_err(|e| io::Error::other(e.to_string()))
     }
 }
 
@@ -129,36 +255,81 @@ mod tests {
     use disk::{SimDisk, SimOptions};
     use std::path::Path;
 
-    /// Writes the same keys anew, which frees the pages that they had.
+    const UNLIMITED: Limits = Limits { pinned: u64::MAX, spool: u64::MAX };
+
+    /// Overwrites the same keys, which frees their pages.
     fn rewrite(db: &Db) {
-        let mut tx = db.begin().expect("nobody else writes");
-        tx.create_bucket(b"key").expect("it can be read");
+        let mut tx = db.begin().unwrap();
+        tx.create_bucket(b"key").unwrap();
         for n in 0..100 {
-            tx.put(b"key", format!("{n:04}").into(), vec![0; 1000].into(), Fill::Half).expect("there is room");
+            tx.put(b"key", format!("{n:04}").into(), vec![0; 1000].into(), Fill::Half).unwrap();
         }
-        tx.commit().expect("the disk is well");
+        tx.commit().unwrap();
+    }
+
+    fn setup() -> (Db, Images) {
+        let disk: disk::SharedDisk = Arc::new(SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }));
+        let db = Db::open(disk, Path::new("/db"), Options::default()).unwrap();
+        rewrite(&db);
+        (db, Images::new(std::env::temp_dir()))
+    }
+
+    /// Returns `None` if the snapshot was released, else whether it is spooled.
+    fn is_spooled(snapshot: &Outgoing) -> Option<bool> {
+        snapshot.state.lock().image.as_ref().map(|image| image.is_copy())
     }
 
     #[test]
-    fn an_image_becomes_a_copy_when_more_is_kept_for_it_than_it_has_left() {
-        let disk: disk::SharedDisk = Arc::new(SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }));
-        let db = Db::open(disk, Path::new("/db"), Options::default()).expect("it opens");
+    fn an_unread_snapshot_is_spooled_and_keeps_its_contents() {
+        let (db, images) = setup();
+        let snapshot = images.open(|| db.view().image());
+        let mut expected = vec![0; snapshot.size() as usize];
+        db.view().image().read_at(&mut expected, 0).unwrap();
+        let mut read = vec![1; expected.len()];
+        snapshot.read(0, &mut read[..10_000]).unwrap();
         rewrite(&db);
-        let outgoing = |held_min| Outgoing::new(db.view().image(), Room { folder: std::env::temp_dir(), held_min });
-        let (mut eager, mut patient) = (outgoing(0), outgoing(u64::MAX));
-        eager.relieve(0, &|_| ());
-        assert!(!eager.image.is_copy(), "nothing is kept for it yet");
-        while eager.image.held_bytes() <= eager.size() {
-            rewrite(&db);
-        }
-        for image in [&mut eager, &mut patient] {
-            image.relieve(0, &|_| ());
-        }
-        assert!(eager.image.is_copy() && eager.image.held_bytes() == 0);
-        assert!(!patient.image.is_copy() && patient.image.held_bytes() > 0);
-        let mut first = [[0; 64], [1; 64]];
-        eager.read_at(&mut first[0], 0, &|_| ()).expect("the copy is there");
-        patient.read_at(&mut first[1], 0, &|_| ()).expect("so are the pages");
-        assert_eq!(first[0], first[1]);
+        images.enforce(UNLIMITED, Instant::now());
+        assert_eq!(is_spooled(&snapshot), Some(false));
+        images.enforce(Limits { pinned: 1000, ..UNLIMITED }, Instant::now());
+        assert_eq!(is_spooled(&snapshot), Some(true));
+        (0..3).for_each(|_| rewrite(&db));
+        let size = db.view().size();
+        (0..10).for_each(|_| rewrite(&db));
+        assert_eq!(db.view().size(), size, "freed pages are reused");
+        snapshot.read(10_000, &mut read[10_000..]).unwrap();
+        assert!(read == expected);
+        images.enforce(UNLIMITED, Instant::now());
+        assert_eq!(is_spooled(&snapshot), None, "a snapshot is released after its last byte");
+    }
+
+    #[test]
+    fn stalled_snapshots_lose_their_spool_space_to_one_that_is_being_read() {
+        let (db, images) = setup();
+        let stalled = [(); 2].map(|()| images.open(|| db.view().image()));
+        let limits = Limits { pinned: 0, spool: stalled[0].size() };
+        rewrite(&db);
+        let now = Instant::now() + STALLED;
+        images.enforce(limits, now);
+        let mut outcomes = stalled.each_ref().map(is_spooled);
+        outcomes.sort();
+        assert_eq!(outcomes, [None, Some(true)], "there is spool space for one");
+
+        let active = [(); 2].map(|()| images.open(|| db.view().image()));
+        active.iter().for_each(|snapshot| snapshot.state.lock().last_read = now);
+        rewrite(&db);
+        images.enforce(Limits { spool: active[0].size(), ..limits }, now);
+        assert!(stalled.iter().all(|snapshot| matches!(snapshot.read(0, &mut [0]), Err(ReadError::Aborted))));
+        assert_eq!(active.each_ref().map(is_spooled), [Some(true), Some(false)]);
+    }
+
+    #[test]
+    fn idle_and_dropped_snapshots_are_released() {
+        let (db, images) = setup();
+        let idle = images.open(|| db.view().image());
+        drop(images.open(|| db.view().image()));
+        images.enforce(UNLIMITED, Instant::now());
+        assert_eq!(images.open.lock().len(), 1);
+        images.enforce(UNLIMITED, Instant::now() + IDLE_MAX);
+        assert!(images.open.lock().is_empty() && is_spooled(&idle).is_none());
     }
 }

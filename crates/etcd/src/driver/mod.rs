@@ -35,6 +35,7 @@ pub mod security;
 mod slow;
 mod spans;
 mod start;
+mod streams;
 mod summary;
 mod trace;
 
@@ -46,22 +47,18 @@ pub mod decoders {
 }
 pub use start::{End, run};
 
-use api::pb::etcdserverpb as pb;
 use parking_lot::Mutex;
-use server::Fatal;
 use server::member::Outcome;
+use server::{Fatal, Who};
 use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use store::Published;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 /// The core's inbox.
 pub type Inbox = queue::Sender<core::Message>;
-
-type Chunks = mpsc::Sender<Result<Option<pb::RangeStreamResponse>, api::Error>>;
-type Image = mpsc::Sender<Result<Option<pb::SnapshotResponse>, api::Error>>;
 
 /// Who waits for an answer, and how it reaches him.
 #[derive(Debug)]
@@ -72,8 +69,10 @@ pub enum Ticket {
         /// When it was asked for.
         begun: Instant,
     },
-    Chunks(Chunks),
-    Image(Image),
+    /// A RangeStream. Receives its principal once the published state is new enough to read from.
+    Chunks { out: oneshot::Sender<Result<Who, api::Error>>, home: post::Home },
+    /// A Snapshot stream. Receives the database snapshot and its storage version.
+    Image(oneshot::Sender<Result<(image::Outgoing, String), api::Error>>),
     /// Not a client's: somebody who takes the outcome where it is made.
     Then(Then),
 }
@@ -97,7 +96,7 @@ impl Ticket {
     pub fn begun(&self) -> Option<Instant> {
         match self {
             Ticket::Unary { begun, .. } => Some(*begun),
-            Ticket::Chunks(_) | Ticket::Image(_) | Ticket::Then(_) => None,
+            Ticket::Chunks { .. } | Ticket::Image(_) | Ticket::Then(_) => None,
         }
     }
 
@@ -136,8 +135,10 @@ pub struct Shared {
     pub calls: courtesy::Calls,
     /// Tokens and passwords.
     pub auth: auth::Auth,
-    /// Where database images go that are read too slowly.
-    pub images: image::Room,
+    /// Signaled after publishing a state in which users, roles or the auth switch have changed.
+    pub auth_changed: watch::Sender<()>,
+    /// The database snapshots that are being sent.
+    pub images: image::Images,
     /// Certificates, for metrics.
     pub credentials: security::Credentials,
     /// The same of the member.
@@ -156,6 +157,16 @@ pub struct Shared {
 }
 
 impl Shared {
+    /// Makes `applied` the state that all threads read.
+    fn publish(&self, applied: std::sync::Arc<store::Applied>) {
+        let version = |applied: &store::Applied| (applied.auth().is_enabled(), applied.auth().revision());
+        let auth_changed = version(&self.applied.load()) != version(&applied);
+        self.applied.store(applied);
+        if auth_changed {
+            self.auth_changed.send_replace(());
+        }
+    }
+
     /// Waits until this member knows the present, before it answers from its own state, but no longer than a request may take;
     /// whether it does. A Go member serves nobody before. Where there is no leader that would be for ever: then it is for the first
     /// seconds of the process here.

@@ -2,7 +2,6 @@
 
 use super::core::Message as ToCore;
 use super::heartbeats::Heartbeats;
-use super::image::{ForPeer, Outgoing};
 use super::incoming::Incoming;
 use super::readers::{Job, Readers};
 use super::{Inbox, Shared, Ticket};
@@ -135,8 +134,7 @@ impl Peers {
     /// Sends a snapshot with the image of `applied`, which was made for it.
     pub fn send_snapshot(&self, message: Message, applied: &Applied) {
         if let Some(transport) = &self.transport {
-            let image = Outgoing::new(applied.image(), self.shared.images.clone());
-            transport.send_snapshot(message, Arc::new(ForPeer::new(image, self.shared.clone())));
+            transport.send_snapshot(message, Arc::new(self.shared.images.open(|| applied.image())));
         }
     }
 

@@ -63,7 +63,9 @@ impl Post {
 
     /// Keeps a read; `None` when it has no network thread to run on.
     pub fn read(&mut self, ticket: Ticket, who: Who, request: Request) -> Option<(Ticket, Who, Request)> {
-        let Ticket::Unary { home, .. } = &ticket else { return Some((ticket, who, request)) };
+        let (Ticket::Unary { home, .. } | Ticket::Chunks { home, .. }) = &ticket else {
+            return Some((ticket, who, request));
+        };
         self.put(*home, Delivery::Read { ticket, who, request });
         None
     }
@@ -107,6 +109,10 @@ pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: R
 /// Runs a read here if it is quick, else on a reader.
 pub fn run(shared: &Shared, readers: &Readers, ticket: Ticket, who: Who, request: Request) {
     shared.calls.count();
+    if let Ticket::Chunks { out, .. } = ticket {
+        // The stream reads for itself.
+        return drop(out.send(Ok(who)));
+    }
     let applied = shared.applied.load();
     if let Err(e) = access::check_read(&who, &request, &applied) {
         return ticket.answer(Err(e));
@@ -156,11 +162,12 @@ mod tests {
     }
 
     #[test]
-    fn streams_are_read_elsewhere() {
+    fn only_reads_of_clients_go_to_network_threads() {
         let (mut post, _deliveries) = channels(1);
-        let (out, _chunks) = mpsc::channel(1);
+        let stream = Ticket::Chunks { out: oneshot::channel().0, home: Home(0) };
         let request = Request::Range(Default::default());
-        assert!(post.read(Ticket::Chunks(out), Who::Stranger, request.clone()).is_some());
+        assert!(post.read(Ticket::then(drop), Who::Stranger, request.clone()).is_some());
+        assert!(post.read(stream, Who::Stranger, request.clone()).is_none());
         assert!(post.read(ticket(0).0, Who::Stranger, request).is_none());
     }
 }

@@ -1,58 +1,50 @@
-//! Reader threads: everything that only looks, on the newest published state, and takes longer than a network thread may
-//! be held up.
+//! Reader threads, which run the reads that take too long for a network thread. Each read uses the newest published state.
 //!
-//! Unary reads share small pools, lists one and single keys another: somebody's lists keep nobody from a large object, or from one
-//! that is not in memory. Who asks for a list that waits already [shares it](Lists). Catching up has a thread, or a watcher would wait for lists with each piece of the past, and its cache
-//! list everything anew. Hashes look at the whole database, for tens of seconds where it is large: they have a thread for
-//! themselves, too, one after the other. A stream (RangeStream, Snapshot) may be as slow as its client, so it has
-//! a thread of its own: clients that stop reading must not take the pool away from the others. What it looks at is held
-//! in the page store meanwhile; a client that takes nothing for [`STALL_MAX`] is let go.
+//! Each kind of read has its own pool, so that one kind cannot delay another: lists, single keys, watch history, database
+//! hashes and database snapshots. Identical lists that are waiting in the queue [share one read](Lists).
+//!
+//! A reader never waits for a client. Streams submit one bounded step at a time (see [`super::streams`]).
 
 use super::courtesy::Courtesy;
-use super::image::Outgoing;
 use super::lists::Lists;
 use super::queue::{Sender, queue};
-use super::{Chunks, Image, Shared, Ticket, background, core::die, slow};
+use super::{Shared, Ticket, background, core::die, slow};
 use api::pb::etcdserverpb as pb;
-use crossbeam_channel::bounded;
 use rpc::metrics;
 use server::member::Outcome;
 use server::{Request, Response, Who, access, read};
-use sha2::{Digest, Sha256};
 use std::cell::Cell;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::TrySendError;
 use std::time::{Duration, Instant};
 use store::watch::{HistoryJob, HistoryResult};
 use store::{Applied, Error, Kind, Pace, Patience};
-use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 
 /// Reads that may wait for a thread; beyond it clients are told that there are too many.
 const QUEUE_MAX: usize = 16_384;
 /// Hashes that may wait for theirs.
 const HASHES_MAX: usize = 64;
-/// Bytes in one message of a database snapshot (etcd `snapshotSendBufferSize`).
-const SNAPSHOT_CHUNK: usize = 32 * 1024;
-/// Streams at a time; each has a thread. Beyond it clients are told that there are too many.
-const STREAMS_MAX: usize = 256;
-/// A stream whose client takes nothing for so long ends: it holds pages that could be free.
-const STALL_MAX: Duration = Duration::from_secs(300);
-/// How long a full stream waits before it looks again.
-const STALL_PACE: Duration = Duration::from_millis(2);
-/// … and so many times until it looks what it keeps from others.
-const STALL_LOOK: u32 = 250;
+/// Threads that read and hash database snapshots for clients.
+const SNAPSHOT_THREADS: usize = 2;
 /// What is read of history, the hub and a network thread have to pass on: all three together keep to the share of long work.
 const HISTORY_WEIGHT: u32 = 2;
 /// What handing an answer to one more asker takes, as bytes of work.
 const HAND_OVER: usize = 4 << 10;
 
 /// One read.
-#[derive(Debug)]
 pub enum Job {
-    Read { ticket: Ticket, who: Who, request: Request },
-    Snapshot { ticket: Ticket },
-    History { job: HistoryJob, reply: super::hub::Feed },
+    Read {
+        ticket: Ticket,
+        who: Who,
+        request: Request,
+    },
+    History {
+        job: HistoryJob,
+        reply: super::hub::Feed,
+    },
+    /// One step of a stream.
+    Step(Box<dyn FnOnce(Pace<'_>) + Send>),
 }
 
 /// What a thread of a pool is given.
@@ -72,9 +64,8 @@ pub struct Readers {
     keys: Sender<Task>,
     history: Sender<Task>,
     hashes: Sender<Task>,
+    snapshots: Sender<Task>,
     askers: Arc<Lists<Asker>>,
-    shared: Arc<Shared>,
-    streams: Arc<AtomicUsize>,
 }
 
 impl Readers {
@@ -90,16 +81,14 @@ impl Readers {
             keys: pool("reader", threads, QUEUE_MAX)?,
             history: pool("historian", 1, QUEUE_MAX)?,
             hashes: pool("hasher", 1, HASHES_MAX)?,
+            snapshots: pool("snapshot", SNAPSHOT_THREADS, QUEUE_MAX)?,
             askers,
-            shared: shared.clone(),
-            streams: Arc::default(),
         })
     }
 
-    /// Queues a read, or starts a stream.
+    /// Queues a read.
     pub fn run(&self, job: Job) {
         let pool = match job {
-            Job::Read { ticket: Ticket::Chunks(_), .. } | Job::Snapshot { .. } => return self.stream(job),
             // Catching up must not be lost: there is one of these at a time.
             Job::History { .. } => return drop(self.history.send(Task::Job(job))),
             Job::Read { ticket, who, request: Request::Range(range) } if !range.range_end.is_empty() => {
@@ -107,7 +96,7 @@ impl Readers {
             }
             Job::Read { request: Request::Hash(_) | Request::HashKv(_), .. } => &self.hashes,
             Job::Read { request: Request::Range(_) | Request::MemberList(_), .. } => &self.keys,
-            Job::Read { .. } => &self.lists,
+            Job::Read { .. } | Job::Step(_) => &self.lists,
         };
         self.queue(pool, Task::Job(job));
     }
@@ -134,35 +123,41 @@ impl Readers {
         }
     }
 
-    fn stream(&self, job: Job) {
-        if self.streams.fetch_add(1, Ordering::Relaxed) >= STREAMS_MAX {
-            self.streams.fetch_sub(1, Ordering::Relaxed);
-            return job.refuse(api::Error::RequestTooManyRequests);
-        }
-        let (shared, streams) = (self.shared.clone(), self.streams.clone());
-        // Handed over when there is a thread to take it: a client must be told when there is none.
-        let (hand, taken) = bounded(1);
-        let started = background("stream".into(), move || {
-            if let Ok(job) = taken.recv() {
-                counted(|| look(&shared, job, &Courtesy::new(shared.clone())));
-            }
-            streams.fetch_sub(1, Ordering::Relaxed);
-        });
-        match started {
-            // The thread waits for it.
-            Ok(_) => drop(hand.send(job)),
-            Err(e) => {
-                self.streams.fetch_sub(1, Ordering::Relaxed);
-                tracing::warn!(error = %e, "cannot start a thread for a stream");
-                job.refuse(api::Error::RequestTooManyRequests);
-            }
-        }
+    /// Runs one step of a RangeStream on a reader thread.
+    pub async fn range_step<T: Send + 'static>(
+        &self,
+        step: impl FnOnce(Pace<'_>) -> Result<T, api::Error> + Send + 'static,
+    ) -> Result<T, api::Error> {
+        run_step(&self.lists, step).await
     }
+
+    /// Runs one step of a Snapshot stream. These have their own threads, so that no volume of lists can delay a backup.
+    pub async fn snapshot_step<T: Send + 'static>(
+        &self,
+        step: impl FnOnce(Pace<'_>) -> Result<T, api::Error> + Send + 'static,
+    ) -> Result<T, api::Error> {
+        run_step(&self.snapshots, step).await
+    }
+}
+
+async fn run_step<T: Send + 'static>(
+    pool: &Sender<Task>,
+    step: impl FnOnce(Pace<'_>) -> Result<T, api::Error> + Send + 'static,
+) -> Result<T, api::Error> {
+    let (out, result) = oneshot::channel();
+    let job = Job::Step(Box::new(move |pace| {
+        if !out.is_closed() {
+            drop(out.send(step(pace)));
+        }
+    }));
+    // The queue limit does not apply, because each open stream has at most one step queued.
+    pool.send(Task::Job(job)).map_err(|_| api::Error::Stopped)?;
+    result.await.unwrap_or(Err(api::Error::Stopped))
 }
 
 impl Job {
     fn refuse(self, why: api::Error) {
-        if let Job::Read { ticket, .. } | Job::Snapshot { ticket } = self {
+        if let Job::Read { ticket, .. } = self {
             ticket.answer(Err(why));
         }
     }
@@ -194,33 +189,6 @@ fn pool(
     Ok(tasks)
 }
 
-/// Sends when there is room; false when the client is gone, or as good as gone: then the channel closes without an end,
-/// which is not mistaken for one.
-fn send<T>(out: &mpsc::Sender<T>, message: T) -> bool {
-    send_meanwhile(out, message, &mut || ())
-}
-
-/// As [`send`]; calls `meanwhile` now and then while there is no room.
-fn send_meanwhile<T>(out: &mpsc::Sender<T>, mut message: T, meanwhile: &mut dyn FnMut()) -> bool {
-    let mut full_since = None;
-    let mut naps = 0u32;
-    loop {
-        match out.try_send(message) {
-            Ok(()) => return true,
-            Err(mpsc::error::TrySendError::Closed(_)) => return false,
-            Err(mpsc::error::TrySendError::Full(back)) => message = back,
-        }
-        if full_since.get_or_insert_with(Instant::now).elapsed() >= STALL_MAX {
-            return false;
-        }
-        std::thread::sleep(STALL_PACE);
-        naps += 1;
-        if naps.is_multiple_of(STALL_LOOK) {
-            meanwhile();
-        }
-    }
-}
-
 fn counted(read: impl FnOnce()) {
     metrics::OPEN_READS.add(1);
     read();
@@ -230,18 +198,8 @@ fn counted(read: impl FnOnce()) {
 fn look(shared: &Shared, job: Job, courtesy: &Courtesy) {
     let pace: Pace<'_> = &|bytes| courtesy.step(bytes);
     match job {
-        Job::Snapshot { ticket: Ticket::Image(out) } => {
-            let begun = Instant::now();
-            snapshot(shared, shared.applied.load_full(), &out, pace);
-            metrics::BACKEND_SNAPSHOT.observe_seconds(begun.elapsed());
-        }
-        Job::Read { ticket: Ticket::Chunks(out), who, request: Request::Range(request) } => {
-            let applied = shared.applied.load_full();
-            range_stream(shared, &applied, &who, request, &out, pace);
-            applied.let_go(pace);
-        }
         Job::Read { ticket, who, request } => answer(shared, vec![(ticket, who)], &request, courtesy),
-        Job::Snapshot { ticket } => ticket.answer(Err(api::Error::Other("not a snapshot stream".into()))),
+        Job::Step(step) => step(pace),
         Job::History { job, reply } => {
             courtesy.weigh(HISTORY_WEIGHT);
             let applied = shared.applied.load_full();
@@ -329,83 +287,6 @@ fn ranges(txn: &pb::TxnResponse) -> u64 {
     txn.responses.iter().map(count).sum()
 }
 
-fn range_stream(
-    shared: &Shared,
-    applied: &Arc<Applied>,
-    who: &Who,
-    request: pb::RangeRequest,
-    out: &Chunks,
-    pace: Pace<'_>,
-) {
-    let stream = applied.range_stream(&request, shared.max_request_bytes);
-    let stream =
-        stream.and_then(|stream| Ok(access::check_read(who, &Request::Range(request), applied).map(|()| stream)?));
-    let mut stream = match stream {
-        Ok(stream) => stream,
-        Err(Error::Refused(e)) => {
-            send(out, Err(e));
-            return;
-        }
-        Err(Error::Fatal(text)) => die(&server::Fatal::new(text)),
-    };
-    loop {
-        failpoint::point!("beforeRangeStreamChunk");
-        match stream.next_chunk(pace) {
-            Ok(None) => {
-                send(out, unchanged(shared, applied, who).map(|()| None));
-                return;
-            }
-            Ok(Some(chunk)) => {
-                let response = pb::RangeStreamResponse { range_response: Some(chunk) };
-                if !send(out, Ok(Some(response))) {
-                    return;
-                }
-            }
-            Err(Error::Refused(e)) => {
-                send(out, Err(e));
-                return;
-            }
-            Err(Error::Fatal(text)) => die(&server::Fatal::new(text)),
-        }
-    }
-}
-
-/// As etcd, a stream that took longer than users and roles stayed the same ends with an error, complete as it is.
-fn unchanged(shared: &Shared, applied: &Applied, who: &Who) -> Result<(), api::Error> {
-    access::check_revision(&who.claim(applied.auth())?, shared.applied.load().auth())
-}
-
-fn snapshot(shared: &Shared, applied: Arc<Applied>, out: &Image, pace: Pace<'_>) {
-    let mut image = Outgoing::new(applied.image(), shared.images.clone());
-    let version = applied.storage_version().unwrap_or_default().to_owned();
-    // The rest of it would be kept as long as the client takes.
-    applied.let_go(pace);
-    let total = image.size();
-    let mut digest = Sha256::new();
-    let mut sent = 0;
-    let mut buffer = vec![0; SNAPSHOT_CHUNK];
-    while sent < total {
-        let n = usize::try_from(total - sent).unwrap_or(SNAPSHOT_CHUNK).min(SNAPSHOT_CHUNK);
-        if let Err(e) = image.read_at(&mut buffer[..n], sent, pace) {
-            die(&server::Fatal::new(format!("page store: {e}")));
-        }
-        digest.update(&buffer[..n]);
-        pace(n);
-        sent += n as u64;
-        let blob = bytes::Bytes::copy_from_slice(&buffer[..n]);
-        let message =
-            pb::SnapshotResponse { header: None, remaining_bytes: total - sent, blob, version: version.clone() };
-        if !send_meanwhile(out, Ok(Some(message)), &mut || image.relieve(sent, pace)) {
-            return;
-        }
-    }
-    let blob = bytes::Bytes::copy_from_slice(&digest.finalize());
-    let last = pb::SnapshotResponse { header: None, remaining_bytes: 0, blob, version };
-    if send(out, Ok(Some(last))) {
-        send(out, Ok(None));
-    }
-}
-
 impl Ticket {
     /// Whether somebody still waits for a single answer.
     fn is_awaited(&self) -> bool {
@@ -417,9 +298,9 @@ impl Ticket {
         match (self, result) {
             (Ticket::Unary { out, .. }, result) => drop(out.send(result)),
             (Ticket::Then(then), result) => (then.0)(result),
-            (Ticket::Chunks(out), Err(e)) => drop(out.try_send(Err(e))),
-            (Ticket::Image(out), Err(e)) => drop(out.try_send(Err(e))),
-            (Ticket::Chunks(_) | Ticket::Image(_), Ok(_)) => {}
+            (Ticket::Chunks { out, .. }, Err(e)) => drop(out.send(Err(e))),
+            (Ticket::Image(out), Err(e)) => drop(out.send(Err(e))),
+            (Ticket::Chunks { .. } | Ticket::Image(_), Ok(_)) => {}
         }
     }
 }

@@ -115,7 +115,8 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
         is_behind: AtomicBool::new(false),
         calls: Calls::new(processors),
         auth: Auth::new(config, clock, timeout)?,
-        images: image::Room::in_folder(snap_dir.clone()),
+        auth_changed: watch::Sender::new(()),
+        images: image::Images::new(snap_dir.clone()),
         credentials: credentials.clone(),
         standing: Mutex::default(),
         features: config.feature_gates.all().collect(),
@@ -148,6 +149,9 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
         shared.clone(),
         clock,
     );
+    let spooler = shared.clone();
+    background("spooler".into(), move || image::run_spooler(&spooler))
+        .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
     spawn("watch-hub", move || runner.run())?;
     let (done, seen) = (inbox.clone(), shared.clone());
     background("checkpointer".into(), move || core::checkpointer(&job_queue, &done, seen))

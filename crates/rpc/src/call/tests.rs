@@ -8,9 +8,11 @@ use crate::plain::Offer;
 use crate::serve::Limits;
 use crate::services::Services;
 use api::pb::etcdserverpb as pb;
+use futures_util::future::BoxFuture;
 use h2::client::{ResponseFuture, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message as _;
+use server::Who;
 use server::{Request, Response as Answered};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -57,13 +59,11 @@ impl Member for Fake {
     }
 
     fn range_stream(&self, _: Caller, _: pb::RangeRequest) -> Pieces<pb::RangeStreamResponse> {
-        let (out, pieces) = mpsc::channel(1);
-        out.try_send(Ok(None)).unwrap();
-        pieces
+        Box::pin(futures_util::stream::empty())
     }
 
     fn snapshot(&self, _: Caller) -> Pieces<pb::SnapshotResponse> {
-        mpsc::channel(1).1
+        Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 
     fn watch(&self, _: Caller) -> WatchStream {
@@ -76,6 +76,14 @@ impl Member for Fake {
             out.closed().await;
         });
         WatchStream { requests, responses, taken: Arc::default() }
+    }
+
+    fn authenticate(&self, _: Caller) -> BoxFuture<'static, Who> {
+        Box::pin(std::future::ready(Who::Stranger))
+    }
+
+    fn write_revoked(&self, _: Who, _: Bytes) -> BoxFuture<'static, api::Error> {
+        Box::pin(std::future::pending())
     }
 
     fn leader_known(&self) -> watch::Receiver<bool> {

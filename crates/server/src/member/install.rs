@@ -13,7 +13,7 @@
 
 use super::checkpoint::CheckpointJob;
 use super::{Member, Output};
-use crate::{Fatal, Layout};
+use crate::{Fatal, Layout, TokenChange};
 use api::raft::{Message, Snapshot, SnapshotMetadata};
 use bytes::Bytes;
 use disk::SharedDisk;
@@ -268,6 +268,7 @@ impl<T> Member<T> {
         store.set_identity(self.cluster_id, self.member_id);
         store.set_capture_prev(self.store.captures_prev());
         store.count_on(self.store.counts());
+        store.inherit_logins(self.applied.auth());
         self.store = store;
         // Looked at with the next checkpoint.
         (self.store_room, self.checkpointing.again_ms) = (true, None);
@@ -277,6 +278,9 @@ impl<T> Member<T> {
 
     fn follow_installed(&mut self, metadata: &SnapshotMetadata) {
         let (applied, _) = self.store.publish();
+        if applied.auth().may_hide_revocation(self.applied.auth()) {
+            self.out.push(Output::Tokens(TokenChange::AllDropped));
+        }
         self.applied = applied.clone();
         self.out.push(Output::Replaced { applied });
         self.lessor = Lessor::new(self.config.lease_checkpoint_ms);

@@ -111,7 +111,9 @@ impl<T> Member<T> {
                 Effect::LeaseRevoked { id } => self.lease_revoked(id),
                 Effect::LeaseCheckpointed { id, remaining } => self.lessor.checkpointed(id, remaining),
                 Effect::AlarmsChanged => {}
-                Effect::TokenAssigned { user, token } => self.tell_of_tokens(TokenChange::Assigned { user, token }),
+                Effect::TokenAssigned { user, token, auth_revision } => {
+                    self.tell_of_tokens(TokenChange::Assigned { user, token, auth_revision });
+                }
                 Effect::TokensOfUserDropped { user } => self.tell_of_tokens(TokenChange::OfUserDropped { user }),
                 Effect::TokensDropped => self.tell_of_tokens(TokenChange::AllDropped),
                 Effect::ClusterVersionChanged { from, to } => self.cluster_version_changed(from.as_deref(), &to),

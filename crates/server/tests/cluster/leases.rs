@@ -128,7 +128,7 @@ fn a_leader_without_followers_renews_no_lease() {
 }
 
 fn alice() -> Who {
-    let user = Ok(User { name: "alice".into(), revision: None });
+    let user = Ok(User { name: "alice".into(), revision: None, login_revision: None });
     Who::Client(Arc::new(Client { user, token: None }))
 }
 

@@ -3,6 +3,7 @@
 mod databases;
 mod disks;
 mod leases;
+mod revocation;
 mod world;
 
 use api::pb::etcdserverpb as pb;

@@ -55,6 +55,8 @@ pub struct World {
     pub quota_bytes: i64,
     /// How often somebody wanted to know the others' versions.
     pub versions_asked: usize,
+    /// Members that have dropped all simple tokens.
+    pub tokens_dropped: BTreeSet<u64>,
 }
 
 pub fn url(id: u64) -> Vec<String> {
@@ -154,6 +156,7 @@ impl World {
             unwritten_bytes: usize::MAX,
             quota_bytes: 0,
             versions_asked: 0,
+            tokens_dropped: BTreeSet::new(),
         };
         ids.iter().for_each(|id| world.add(*id, ids));
         world
@@ -215,6 +218,9 @@ impl World {
                 Output::Forward { ticket, .. } => drop(self.forwarded.insert(ticket)),
                 Output::Checkpoint(job) => jobs.push_back(*job),
                 Output::Removed => *removed = true,
+                Output::Tokens(server::TokenChange::AllDropped) => {
+                    self.tokens_dropped.insert(member.identity().0);
+                }
                 Output::AskVersions => self.versions_asked += 1,
                 Output::SendSnapshot { message, applied } => self.images.push((message, applied)),
                 _ => {}

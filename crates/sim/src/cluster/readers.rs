@@ -110,7 +110,7 @@ fn answers(state: &Arc<Applied>, request: &Request) -> Result<(Response, Vec<Res
 fn in_chunks(state: &Arc<Applied>, r: &pb::RangeRequest) -> Result<Response, store::Error> {
     let mut stream = state.range_stream(r, CHUNK_BYTES)?;
     let mut whole = pb::RangeResponse::default();
-    while let Some(mut chunk) = stream.next_chunk(&|_| ())? {
+    while let Some(mut chunk) = stream.next_chunk(state, &|_| ())? {
         whole.kvs.append(&mut chunk.kvs);
         whole = pb::RangeResponse { kvs: whole.kvs, ..chunk };
     }

@@ -600,7 +600,7 @@ impl World {
                 self.report.installed_watched += u64::from(node.streams.as_ref().is_some_and(|s| s.watchers() > 0));
                 self.publish(id, &applied)?;
                 if let Some(streams) = &mut self.nodes.get_mut(&id).expect("it lives").streams {
-                    streams.lose();
+                    streams.lose(&applied);
                 }
                 Ok(())
             }

@@ -29,7 +29,7 @@ const NO_RANGES: [(&str, &str); 3] = [("", "k04"), ("k05", "k05"), ("k07", "k01"
 
 /// Root, whose credentials follow every change.
 pub fn root() -> Who {
-    client(Ok(User { name: "root".into(), revision: None }))
+    client(Ok(User { name: "root".into(), revision: None, login_revision: None }))
 }
 
 fn client(user: Result<User, api::Error>) -> Who {
@@ -61,7 +61,7 @@ impl Draw<'_> {
                     19..=25 => Some(auth),
                     _ => None,
                 };
-                client(Ok(User { name, revision }))
+                client(Ok(User { name, revision, login_revision: None }))
             }
         }
     }

@@ -39,7 +39,7 @@ fn a_stream_of_the_past_looks_at_each_key_a_few_times() {
         let whole = applied.range(&r).unwrap();
         let before = floor_steps();
         let mut stream = applied.range_stream(&r, 100).unwrap();
-        let chunks: Vec<_> = std::iter::from_fn(|| stream.next_chunk(&|_| ()).unwrap()).collect();
+        let chunks: Vec<_> = std::iter::from_fn(|| stream.next_chunk(&applied, &|_| ()).unwrap()).collect();
         let steps = floor_steps() - before;
         assert!(chunks.len() >= 20, "{}", chunks.len());
         let last = chunks.last().unwrap();

@@ -106,9 +106,10 @@ impl Store {
         }
         // The consistent index before the entry: that is what Go numbers tokens with.
         let token = format!("{}.{}", r.simple_token, index.saturating_sub(1));
-        effects.push(Effect::TokenAssigned { user: r.name.clone(), token: token.clone() });
+        let auth_revision = self.s.auth.revision;
+        effects.push(Effect::TokenAssigned { user: r.name.clone(), token: token.clone(), auth_revision });
         let response = pb::AuthenticateResponse { header: self.header_now(), token };
-        Ok(Reply::Authenticate { response, auth_revision: self.s.auth.revision })
+        Ok(Reply::Authenticate { response, auth_revision })
     }
 
     fn enable_auth(&mut self) -> Done {
@@ -155,9 +156,10 @@ impl Store {
             false => stored(&r.name, &r.password, &r.hashed_password, index)?,
         };
         info!("user-name" = r.name, "added a user");
-        let name = r.name.into();
+        let name = r.name.clone().into();
         self.put_user(User { name, password, roles: Vec::new(), options: Some(options) });
         self.commit_auth_revision();
+        self.s.auth.password_set(&r.name);
         Ok(Reply::AuthUserAdd(pb::AuthUserAddResponse { header: self.header_now() }))
     }
 
@@ -169,6 +171,7 @@ impl Store {
         info!("user-name" = name, "user-roles" = ?roles, "deleted a user");
         Arc::make_mut(&mut self.s.auth.users).remove(name);
         Arc::make_mut(&mut self.s.auth.permits).remove(name);
+        Arc::make_mut(&mut self.s.auth.password_revisions).remove(name);
         self.set(schema::AUTH_USERS, name.as_bytes(), None);
         self.commit_auth_revision();
         effects.push(Effect::TokensOfUserDropped { user: name.to_owned() });
@@ -189,6 +192,7 @@ impl Store {
         info!("user-name" = r.name, "user-roles" = ?user.roles, "changed a password of a user");
         self.put_user(user);
         self.commit_auth_revision();
+        self.s.auth.password_set(&r.name);
         effects.push(Effect::TokensOfUserDropped { user: r.name.clone() });
         Ok(Reply::AuthUserChangePassword(pb::AuthUserChangePasswordResponse { header: self.header_now() }))
     }

@@ -11,6 +11,7 @@
 
 mod apply;
 mod check;
+mod credentials;
 mod intervals;
 mod legacy;
 mod permits;
@@ -60,6 +61,9 @@ pub struct Auth {
     roles: Arc<BTreeMap<String, Arc<authpb::Role>>>,
     /// What follows from both.
     permits: Arc<BTreeMap<String, Arc<Permits>>>,
+    /// For each user, the auth revision since which this member knows the password to be unchanged. It is kept in memory
+    /// only and differs between members, so applying an entry must not depend on it.
+    password_revisions: Arc<BTreeMap<String, u64>>,
 }
 
 impl Auth {
@@ -151,6 +155,7 @@ impl Auth {
         auth.roles = Arc::new(load(backend, schema::AUTH_ROLES, |role: &authpb::Role| &role.name)?);
         let permits = auth.users.iter().map(|(name, user)| (name.clone(), auth.derive(user)));
         auth.permits = Arc::new(permits.collect());
+        auth.password_revisions = Arc::new(auth.users.keys().map(|name| (name.clone(), auth.revision)).collect());
         Ok(auth)
     }
 

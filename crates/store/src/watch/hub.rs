@@ -221,6 +221,29 @@ impl Hub {
         self.read_history(out);
     }
 
+    /// Cancels each watcher of `stream` whose key and range end `check` rejects, with the error as the reason.
+    pub fn cancel_denied(
+        &mut self,
+        stream: StreamId,
+        check: impl Fn(&[u8], &[u8]) -> Result<(), api::Error>,
+        out: &mut Vec<Effect>,
+    ) {
+        let watchers = self.streams.get(&stream).into_iter().flat_map(|s| &s.watchers);
+        let denied: Vec<_> =
+            watchers.filter_map(|(id, w)| Some((*id, check(&w.sight.key, &w.sight.end).err()?))).collect();
+        for (watch_id, error) in denied {
+            self.remove(stream, watch_id, out);
+            let response = pb::WatchResponse {
+                header: Some(self.header(self.revision)),
+                watch_id,
+                canceled: true,
+                cancel_reason: cancel_reason(&error),
+                ..Default::default()
+            };
+            self.send(stream, response, out);
+        }
+    }
+
     fn header(&self, revision: i64) -> pb::ResponseHeader {
         let Config { cluster_id, member_id, .. } = self.config;
         pb::ResponseHeader { cluster_id, member_id, revision, raft_term: self.term }
@@ -280,7 +303,7 @@ impl Hub {
         if r.start_revision < 0 {
             return Err(api::Error::Compacted.to_string());
         }
-        permitted.map_err(|e| format!("rpc error: code = {:?} desc = {e}", e.code()))?;
+        permitted.map_err(|e| cancel_reason(&e))?;
         let key = if r.key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(&r.key) };
         let end = Bytes::copy_from_slice(&r.range_end);
         if !end.is_empty() && end.as_ref() != [0] && key >= end {
@@ -596,6 +619,11 @@ impl Hub {
         };
         self.send(stream, response, out);
     }
+}
+
+/// Formats an error as Go etcd does in `WatchResponse.cancel_reason`.
+fn cancel_reason(error: &api::Error) -> String {
+    format!("rpc error: code = {:?} desc = {error}", error.code())
 }
 
 /// What one watcher of the stream is to be given of the change; `None` when nothing, or later.

@@ -17,7 +17,7 @@
 //! * A put never waits: a full outbox makes a victim that reads on from history; a full input makes a gap.
 //! * `created` precedes every event of a watcher; nothing follows its cancellation.
 //! * Progress says only what all earlier responses of the stream have covered, and nothing below a watcher's start.
-//! * Only answers to requests go beyond a full outbox; events, progress and compaction notices wait for room.
+//! * Only responses to requests and revocations go beyond a full outbox; events, progress and compaction notices wait for room.
 
 mod burst;
 mod history;

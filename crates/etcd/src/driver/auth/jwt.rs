@@ -162,7 +162,7 @@ impl Jwt {
         let name = claims.get("username")?.as_str()?.to_owned();
         // Go reads numbers as floating-point ones. `as` cuts what is out of range.
         let revision = claims.get("revision")?.as_f64()? as u64;
-        Some(User { name, revision: Some(revision) })
+        Some(User { name, revision: Some(revision), login_revision: Some(revision) })
     }
 }
 
@@ -297,7 +297,7 @@ mod tests {
         for (method, private, public) in KEYS {
             let signer = jwt(method, Some(private), None).unwrap();
             let token = signer.sign("al\"ice", 7, NOW).unwrap();
-            let user = Some(User { name: "al\"ice".into(), revision: Some(7) });
+            let user = Some(User { name: "al\"ice".into(), revision: Some(7), login_revision: Some(7) });
             let both = jwt(method, Some(private), public).unwrap();
             for reader in [Some(&signer), Some(&both), public.map(|p| jwt(method, None, Some(p)).unwrap()).as_ref()] {
                 let Some(reader) = reader else { continue };
@@ -330,7 +330,8 @@ mod tests {
             format!("{signed}.{}", BASE64.encode(signature))
         };
         let user = |claims: &str| jwt.user(&forge(claims), NOW);
-        let root = |revision| Some(User { name: "root".into(), revision: Some(revision) });
+        let root =
+            |revision| Some(User { name: "root".into(), revision: Some(revision), login_revision: Some(revision) });
         assert_eq!(user(r#"{"username":"root","revision":3}"#), root(3), "without an end");
         assert_eq!(user(r#"{"username":"root","revision":3.9,"nbf":1800000000}"#), root(3));
         assert_eq!(user(r#"{"username":"root","revision":-1}"#), root(0));

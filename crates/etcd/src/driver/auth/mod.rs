@@ -81,6 +81,9 @@ impl Auth {
 
     /// Whose credentials these are. A token goes before a certificate.
     pub fn judge(&self, caller: &Caller, applied: &Applied) -> Judged {
+        if let Some(who) = &caller.principal {
+            return Judged::Known(who.clone());
+        }
         let Some(token) = &caller.token else { return Judged::Known(certified(caller)) };
         let user = match self.provider.user(token, self.clock.now_ms()) {
             Some(user) => Ok(user),
@@ -142,7 +145,8 @@ fn unknown(token: &str) -> api::Error {
 /// A client that the transport knows by its certificate.
 fn certified(caller: &Caller) -> Who {
     let Some(name) = &caller.common_name else { return Who::Stranger };
-    Who::Client(Arc::new(Client { user: Ok(User { name: name.clone(), revision: None }), token: None }))
+    let user = User { name: name.clone(), revision: None, login_revision: None };
+    Who::Client(Arc::new(Client { user: Ok(user), token: None }))
 }
 
 /// What reads bytes from outside, opened to the fuzzer.

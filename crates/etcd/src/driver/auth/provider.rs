@@ -55,10 +55,7 @@ impl Provider {
     /// Whose token it is, if it is good.
     pub fn user(&self, token: &str, now_ms: u64) -> Option<User> {
         match self {
-            Provider::Simple(tokens) => {
-                let name = tokens.lock().user(token, now_ms)?;
-                Some(User { name, revision: None })
-            }
+            Provider::Simple(tokens) => tokens.lock().user(token, now_ms),
             Provider::Jwt(signing) => signing.newest(now_ms).user(token, now_s()),
             Provider::None => None,
         }

@@ -22,6 +22,8 @@ pub struct Range {
     pub end: Bytes,
     pub prev_kv: bool,
     pub leader_required: bool,
+    /// Watchers with different credentials never share a watch, because the cluster can revoke only its creator's access.
+    pub token: Option<String>,
 }
 
 /// A watcher of a client.
@@ -36,7 +38,6 @@ pub struct Watcher {
     pub wants_progress: bool,
     pub takes_fragments: bool,
     pub filters: Vec<i32>,
-    pub token: Option<String>,
 }
 
 /// All watches of a proxy.
@@ -115,7 +116,7 @@ impl Watches {
     }
 
     fn watch(&self, range: &Range, watcher: &Watcher) -> Watch {
-        let client = self.client.with_token(watcher.token.clone());
+        let client = self.client.with_token(range.token.clone());
         let client = if range.leader_required { client.with_leader_required() } else { client };
         let mut request = pb::WatchCreateRequest {
             key: range.key.clone(),
@@ -331,6 +332,12 @@ impl Watcher {
 
     /// The cluster ends the watch.
     fn cancel(self, response: &pb::WatchResponse) {
+        let stale = [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
+        if let Some(why) = stale.iter().find(|why| self.created && response.cancel_reason.ends_with(why.message())) {
+            // The watch cannot be resumed with these credentials. End the stream as a member does, so that the client
+            // authenticates again.
+            return self.outbox.fail(tonic::Status::unavailable(why.message()));
+        }
         let told = pb::WatchResponse {
             header: response.header,
             // As in etcd: one that never was has no id.

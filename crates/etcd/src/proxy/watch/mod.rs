@@ -1,4 +1,4 @@
-//! Watches through the proxy: clients that watch the same keys share one watch of the cluster.
+//! Watches through the proxy: clients that watch the same keys with the same credentials share one watch of the cluster.
 //!
 //! ```text
 //! client streams ──► stream.rs: ids, an outbox each ──┐

@@ -301,7 +301,7 @@ impl Asked {
     }
 
     async fn create(&self, request: pb::WatchCreateRequest) {
-        let range = range_of(&request, self.terms.leader_required);
+        let range = range_of(&request, &self.terms);
         let Some(id) = self.outbox.inner.lock().register(request.watch_id, &range) else {
             return self.refuse("mvcc: duplicate watch ID provided on the WatchStream").await;
         };
@@ -313,7 +313,6 @@ impl Asked {
             wants_progress: request.progress_notify,
             takes_fragments: request.fragment,
             filters: request.filters,
-            token: self.terms.token.clone(),
         };
         self.outbox.watches.begin(&range, watcher);
     }
@@ -349,8 +348,9 @@ impl Asked {
     }
 }
 
-fn range_of(request: &pb::WatchCreateRequest, leader_required: bool) -> Range {
-    Range { key: request.key.clone(), end: request.range_end.clone(), prev_kv: request.prev_kv, leader_required }
+fn range_of(request: &pb::WatchCreateRequest, terms: &Terms) -> Range {
+    let Terms { token, leader_required } = terms.clone();
+    Range { key: request.key.clone(), end: request.range_end.clone(), prev_kv: request.prev_kv, leader_required, token }
 }
 
 impl Inner {

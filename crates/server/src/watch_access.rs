@@ -1,0 +1,50 @@
+//! Ends watches whose access has been revoked. Go etcd checks permissions only when a watch is created.
+
+use crate::Who;
+use std::collections::BTreeMap;
+use store::auth::{Auth, Wish};
+use store::watch::{Effect, Hub, Input, StreamId};
+
+/// The principals of the watch streams of one [`Hub`].
+#[derive(Debug, Default)]
+pub struct WatchAccess {
+    principals: BTreeMap<StreamId, Who>,
+    /// The auth revision of the last review; `None` if authentication was disabled. Enabling it keeps the revision.
+    reviewed: Option<u64>,
+}
+
+impl WatchAccess {
+    /// Records that `who` was permitted to create a watcher on `stream`, in the state that was last reviewed.
+    pub fn permitted(&mut self, stream: StreamId, who: &Who) {
+        self.principals.insert(stream, who.long_lived());
+    }
+
+    /// Forgets a stream that was closed.
+    pub fn closed(&mut self, stream: StreamId) {
+        self.principals.remove(&stream);
+    }
+
+    /// Checks all watchers again if users or roles have changed. Call it before each input to the hub, with a state at least
+    /// as new as that input, so that no event that follows a revocation is delivered.
+    ///
+    /// A watcher whose user may no longer read its keys is canceled. A stream whose credentials are revoked or missing is
+    /// closed in the hub and returned with the reason; the caller must end it, so that its client authenticates again.
+    pub fn review(&mut self, auth: &Auth, hub: &mut Hub, out: &mut Vec<Effect>) -> Vec<(StreamId, api::Error)> {
+        let current = auth.is_enabled().then(|| auth.revision());
+        let mut ended = Vec::new();
+        if std::mem::replace(&mut self.reviewed, current) == current || current.is_none() {
+            return ended;
+        }
+        for (&stream, who) in &self.principals {
+            match who.some_user(auth) {
+                Ok(claim) => hub.cancel_denied(stream, |key, end| auth.check(&claim, key, end, Wish::Read), out),
+                Err(error) => ended.push((stream, error)),
+            }
+        }
+        for &(stream, _) in &ended {
+            self.closed(stream);
+            hub.handle(Input::Close { stream }, out);
+        }
+        ended
+    }
+}

@@ -1,0 +1,185 @@
+//! A client that does not read its responses must not hurt other clients.
+
+use crate::TIMEOUT;
+use api::pb::etcdserverpb as pb;
+use bytes::{Buf as _, Bytes, BytesMut};
+use oxetcd_tests::ask::{self, Op as _};
+use oxetcd_tests::places::our_etcd;
+use oxetcd_tests::process::{Launch, Proxy, Server};
+use oxetcd_tests::temp::TempDir;
+use oxetcd_tests::wire::Wire;
+use prost::Message;
+use sha2::{Digest as _, Sha256};
+
+const QUOTA: &str = "--quota-backend-bytes=67108864";
+const KEYS: usize = 800;
+
+/// A connection whose responses are read only on request.
+pub struct Unread(h2::client::SendRequest<Bytes>);
+
+impl Unread {
+    pub async fn connect(address: &str) -> Unread {
+        let tcp = tokio::net::TcpStream::connect(address).await.expect("the server listens");
+        let mut builder = h2::client::Builder::new();
+        let (client, connection) =
+            builder.initial_connection_window_size(1 << 30).handshake(tcp).await.expect("HTTP/2");
+        tokio::spawn(connection);
+        Unread(client)
+    }
+
+    /// Starts a call and waits until its first bytes have arrived.
+    pub async fn open(&self, path: &str, message: &impl Message, token: &str) -> Stalled {
+        let mut request = http::Request::post(format!("http://etcd{path}")).header("content-type", "application/grpc");
+        if !token.is_empty() {
+            request = request.header("token", token);
+        }
+        let mut client = self.0.clone().ready().await.expect("ready");
+        let (response, mut body) = client.send_request(request.body(()).expect("valid"), false).expect("sent");
+        let length = u32::try_from(message.encoded_len()).expect("a short message").to_be_bytes();
+        body.send_data([&[0], &length[..], &message.encode_to_vec()].concat().into(), true).expect("sent");
+        let mut body = response.await.expect("a response").into_body();
+        let first = body.data().await.unwrap_or_else(|| panic!("{path} was refused")).expect("data");
+        Stalled { body, received: first[..].into() }
+    }
+}
+
+/// A call that the server cannot finish, because its flow-control window is not replenished.
+pub struct Stalled {
+    body: h2::RecvStream,
+    received: BytesMut,
+}
+
+impl Stalled {
+    /// Reads to the end, and returns the messages and `grpc-message`.
+    pub async fn finish<A: Message + Default>(mut self) -> (Vec<A>, String) {
+        self.body.flow_control().release_capacity(self.received.len()).expect("it was received");
+        while let Some(data) = self.body.data().await {
+            let data = data.expect("data");
+            self.body.flow_control().release_capacity(data.len()).expect("it was received");
+            self.received.extend_from_slice(&data);
+        }
+        let mut messages = Vec::new();
+        while self.received.has_remaining() {
+            self.received.advance(1);
+            let length = self.received.get_u32() as usize;
+            messages.push(A::decode(self.received.split_to(length)).expect("a message"));
+        }
+        let trailers = self.body.trailers().await.expect("the stream ends").expect("trailers");
+        let text = trailers.get("grpc-message").map_or("", |text| text.to_str().expect("ASCII"));
+        (messages, text.replace("%20", " "))
+    }
+}
+
+/// Writes 8 MB below `k/`, always to the same keys, and returns the revision.
+pub async fn overwrite(wire: &Wire) -> i64 {
+    let (value, mut revision) = ("v".repeat(10_000), 0);
+    for first in (0..KEYS).step_by(100) {
+        let puts = (first..first + 100).map(|n| ask::put(&format!("k/{n:03}"), &value).op()).collect();
+        let written: pb::TxnResponse = wire.unary(ask::TXN, &ask::txn(vec![], puts, vec![])).await.expect("a write");
+        revision = written.header.expect("a header").revision;
+    }
+    revision
+}
+
+/// Overwrites and compacts, which leaves the live size unchanged.
+async fn churn(wire: &Wire, rounds: usize) {
+    for _ in 0..rounds {
+        let compact = pb::CompactionRequest { revision: overwrite(wire).await, physical: true };
+        let _: pb::CompactionResponse = wire.unary(ask::COMPACT, &compact).await.expect("a compaction");
+    }
+}
+
+async fn start(folder: &TempDir) -> (Server, Wire) {
+    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[QUOTA]).start();
+    let wire = Wire::connect(&server.client_url()).await;
+    churn(&wire, 1).await;
+    (server, wire)
+}
+
+fn assert_complete(mut snapshot: Vec<pb::SnapshotResponse>) {
+    let digest = snapshot.pop().expect("a digest").blob;
+    let image: Vec<u8> = snapshot.iter().map(|message| &message.blob[..]).collect::<Vec<_>>().concat();
+    assert!(image.len() > KEYS * 10_000 && Sha256::digest(&image)[..] == digest);
+}
+
+#[tokio::test]
+async fn unread_streams_take_no_threads_and_do_not_block_a_backup() {
+    let folder = TempDir::new("unread-many");
+    let (server, wire) = start(&folder).await;
+    let (unread, mut stalled) = (Unread::connect(&server.client_address()).await, Vec::new());
+    let threads = || std::fs::read_dir(format!("/proc/{}/task", server.pid())).expect("it runs").count();
+    let before = threads();
+    for _ in 0..300 {
+        stalled.push(unread.open(ask::RANGE_STREAM, &ask::everything(), "").await);
+    }
+    assert!(threads() < before + 10, "{before} threads became {}", threads());
+    let (snapshot, end) = wire.collect(ask::SNAPSHOT, &pb::SnapshotRequest {}).await;
+    end.expect("a backup");
+    assert_complete(snapshot);
+
+    let small = |wire: Wire| async move {
+        let (chunks, end) =
+            wire.collect::<_, pb::RangeStreamResponse>(ask::RANGE_STREAM, &ask::range("k/", "k/003")).await;
+        end.map(|()| chunks.into_iter().flat_map(|chunk| chunk.range_response).map(|r| r.kvs.len()).sum::<usize>())
+    };
+    let calls: tokio::task::JoinSet<_> = std::iter::repeat_n(wire.clone(), 500).map(small).collect();
+    assert!(calls.join_all().await.into_iter().all(|keys| keys.expect("no refusal") == 3));
+
+    // Later writes are not part of a stream that has started.
+    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("later", "v")).await.expect("a put");
+    let (chunks, error) = stalled.remove(0).finish::<pb::RangeStreamResponse>().await;
+    let keys = chunks.into_iter().flat_map(|chunk| chunk.range_response).flat_map(|chunk| chunk.kvs).count();
+    assert_eq!((keys, error.as_str()), (KEYS, ""));
+}
+
+#[tokio::test]
+async fn unread_ranges_and_watches_do_not_exhaust_the_quota() {
+    let folder = TempDir::new("unread-ranges");
+    let (server, wire) = start(&folder).await;
+    let unread = Unread::connect(&server.client_address()).await;
+    let stream = unread.open(ask::RANGE_STREAM, &ask::everything(), "").await;
+    let range = unread.open(ask::RANGE, &ask::everything(), "").await;
+    let start_revision = overwrite(&wire).await - 7;
+    let history = ask::create(pb::WatchCreateRequest { start_revision, ..ask::watch("k/", "k0") });
+    let _watch = unread.open(ask::WATCH, &history, "").await;
+    churn(&wire, 9).await;
+    let (_, error) = stream.finish::<pb::RangeStreamResponse>().await;
+    assert_eq!(error, "etcdserver: mvcc: required revision has been compacted");
+    assert_eq!(range.finish::<pb::RangeResponse>().await.0[0].kvs.len(), KEYS);
+}
+
+#[tokio::test]
+async fn an_unread_snapshot_does_not_exhaust_the_quota_and_can_be_finished() {
+    let folder = TempDir::new("unread-snapshot");
+    let (server, wire) = start(&folder).await;
+    let stalled =
+        Unread::connect(&server.client_address()).await.open(ask::SNAPSHOT, &pb::SnapshotRequest {}, "").await;
+    churn(&wire, 3).await;
+    assert!(server.wait_for_log("spooled database snapshot", TIMEOUT), "{}", server.log());
+    churn(&wire, 6).await;
+    let (snapshot, error) = stalled.finish().await;
+    assert_eq!(error, "");
+    assert_complete(snapshot);
+}
+
+#[tokio::test]
+async fn unread_streams_do_not_stall_other_clients_of_a_proxy() {
+    let folder = TempDir::new("unread-proxy");
+    let (server, _) = start(&folder).await;
+    let proxy = proxy_of(&server);
+    let (unread, mut stalled) = (Unread::connect(proxy.address()).await, Vec::new());
+    let calls = async {
+        // Each fills its 1 MiB window on the proxy's one connection to the member.
+        for _ in 0..16 {
+            stalled.push(unread.open(ask::RANGE_STREAM, &ask::everything(), "").await);
+        }
+        Wire::connect(&proxy.url()).await.unary::<_, pb::RangeResponse>(ask::RANGE, &ask::everything()).await
+    };
+    let all = tokio::time::timeout(TIMEOUT, calls).await.expect("the proxy is not stalled");
+    assert_eq!(all.expect("a range").kvs.len(), KEYS);
+}
+
+pub fn proxy_of(server: &Server) -> Proxy {
+    let endpoints = format!("--endpoints={}", server.client_address());
+    Proxy::start(&our_etcd(), "grpc-proxy", &[&endpoints], "started gRPC proxy")
+}

@@ -1,0 +1,134 @@
+//! Long waits in the Lock and Election services.
+
+use crate::TIMEOUT;
+use api::pb::{etcdserverpb as pb, v3electionpb as elect, v3lockpb as lock};
+use bytes::Bytes;
+use oxetcd_tests::ask::{self, Op as _};
+use oxetcd_tests::cluster::Seats;
+use oxetcd_tests::places::our_etcd;
+use oxetcd_tests::process::Launch;
+use oxetcd_tests::temp::TempDir;
+use oxetcd_tests::wire::{Metadata, Stream, Wire};
+use prost::Message as _;
+use std::time::Instant;
+
+pub const LOCK: &str = "/v3lockpb.Lock/Lock";
+pub const CAMPAIGN: &str = "/v3electionpb.Election/Campaign";
+pub const OBSERVE: &str = "/v3electionpb.Election/Observe";
+
+/// Waits until `key` exists, or until it does not.
+pub async fn until_exists(wire: &Wire, metadata: Metadata<'_>, key: &str, exists: bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let found = wire.bytes(ask::RANGE, ask::get(key).encode_to_vec().into(), metadata).await.expect("a range");
+        if pb::RangeResponse::decode(found).expect("a response").kvs.is_empty() != exists {
+            return;
+        }
+        assert!(Instant::now() < deadline, "{key} should exist: {exists}");
+    }
+}
+
+/// Grants `lease`, calls Lock or Campaign on the name `k/q` with it, and returns once the key `k/q/LEASE` is queued.
+pub async fn enqueue(wire: &Wire, metadata: Metadata<'_>, path: &'static str, lease: i64) -> Stream {
+    wire.bytes(ask::GRANT, ask::grant(lease, 600).encode_to_vec().into(), metadata).await.expect("a lease");
+    // A CampaignRequest without a value has the same encoding.
+    let request = lock::LockRequest { name: "k/q".into(), lease };
+    let mut call = wire.stream(path, request.encode_to_vec().into(), metadata);
+    call.half_close();
+    until_exists(wire, metadata, &format!("k/q/{lease:x}"), true).await;
+    call
+}
+
+/// Returns whether the call won, or its error message.
+pub async fn outcome(mut call: Stream) -> Result<(), String> {
+    call.next::<()>().await.map(|won| won.expect("a response")).map_err(|status| status.message().to_owned())
+}
+
+async fn call(wire: &Wire, path: &'static str, request: impl prost::Message) -> Bytes {
+    wire.bytes(path, request.encode_to_vec().into(), &[]).await.unwrap_or_else(|e| panic!("{path}: {e}"))
+}
+
+async fn revoke(wire: &Wire, id: i64) {
+    call(wire, ask::REVOKE, pb::LeaseRevokeRequest { id }).await;
+}
+
+#[tokio::test]
+async fn a_waiter_that_loses_its_key_never_wins() {
+    for (path, lost) in [(CAMPAIGN, "election: not leader"), (LOCK, "mutex: session is expired")] {
+        let folder = TempDir::new("waiters");
+        let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+        let wire = Wire::connect(&server.client_url()).await;
+        assert_eq!(outcome(enqueue(&wire, &[], path, 1).await).await, Ok(()));
+        let revoked = enqueue(&wire, &[], path, 2).await;
+        let recreated = enqueue(&wire, &[], path, 3).await;
+        call(&wire, ask::GRANT, ask::grant(4, 600)).await;
+        let (client, request) = (wire.clone(), lock::LockRequest { name: "k/q".into(), lease: 4 });
+        let canceled = tokio::spawn(async move { call(&client, path, request).await });
+        until_exists(&wire, &[], "k/q/4", true).await;
+        let last = enqueue(&wire, &[], path, 5).await;
+        revoke(&wire, 2).await;
+        call(&wire, ask::DELETE, ask::delete("k/q/3", "")).await;
+        call(&wire, ask::PUT, pb::PutRequest { lease: 3, ..ask::put("k/q/3", "") }).await;
+        canceled.abort();
+        until_exists(&wire, &[], "k/q/4", false).await;
+        revoke(&wire, 1).await;
+        assert_eq!(outcome(revoked).await, Err(lost.into()));
+        assert_eq!(outcome(recreated).await, Err(lost.into()));
+        assert_eq!(outcome(last).await, Ok(()));
+
+        // The failure does not wait for the holder.
+        let waiter = enqueue(&wire, &[], path, 6).await;
+        revoke(&wire, 6).await;
+        assert_eq!(outcome(waiter).await, Err(lost.into()));
+    }
+}
+
+#[tokio::test]
+async fn proclaim_neither_creates_a_leader_nor_detaches_its_lease() {
+    let folder = TempDir::new("proclaim");
+    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let wire = Wire::connect(&server.client_url()).await;
+    let won: elect::CampaignResponse = enqueue(&wire, &[], CAMPAIGN, 1).await.next().await.unwrap().unwrap();
+    let leader = won.leader.expect("a leader key");
+    let proclaim = async |leader| {
+        let request = elect::ProclaimRequest { leader: Some(leader), value: "v".into() };
+        wire.unary::<_, ()>("/v3electionpb.Election/Proclaim", &request).await.map_err(|e| e.message().to_owned())
+    };
+    assert_eq!(proclaim(elect::LeaderKey { lease: 0, ..leader.clone() }).await, Ok(()));
+    revoke(&wire, 1).await;
+    let left: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("a range");
+    assert_eq!(left.count, 0);
+    assert_eq!(proclaim(elect::LeaderKey { lease: 0, rev: 0, ..leader }).await, Err("election: not leader".into()));
+}
+
+/// The follower misses the handover and the compaction, so its watchers find their history gone.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waits_survive_a_leader_change_and_a_compaction() {
+    let folder = TempDir::for_cluster("waiters-cluster");
+    let flags = ["--snapshot-count=20", "--snapshot-catchup-entries=5"];
+    let seats = Seats::found(&[our_etcd(), our_etcd(), our_etcd()], folder.path(), &flags);
+    let paused = seats.leader().await;
+    let (there, other) = (seats.steady(paused), seats.steady((paused + 1) % 3));
+    call(&other, ask::PUT, ask::put("k/q/first", "v")).await;
+    let waiter = enqueue(&there, &[], CAMPAIGN, 2).await;
+    let mut observer = there.stream(OBSERVE, elect::LeaderRequest { name: "k/q".into() }.encode_to_vec().into(), &[]);
+    observer.half_close();
+    let mut observed = async || {
+        observer.next::<elect::LeaderResponse>().await.expect("no error").expect("no end").kv.expect("a key").key
+    };
+    assert_eq!(observed().await, "k/q/first");
+    seats.server(paused).pause();
+    seats.leader_among(&[(paused + 1) % 3, (paused + 2) % 3]).await;
+    call(&other, ask::DELETE, ask::delete("k/q/first", "")).await;
+    // More entries than a leader keeps in memory.
+    let mut revision = 0;
+    for _ in 0..250 {
+        let put = ask::txn(vec![], vec![ask::put("other", "v").op()], vec![]);
+        revision = pb::TxnResponse::decode(call(&other, ask::TXN, put).await).unwrap().header.unwrap().revision;
+    }
+    // A repeated compaction is refused, which is fine.
+    drop(other.unary::<_, ()>(ask::COMPACT, &ask::compact(revision)).await);
+    seats.server(paused).signal(rustix::process::Signal::CONT);
+    assert_eq!(outcome(waiter).await, Ok(()), "{}", seats.logs());
+    assert_eq!(observed().await, "k/q/2");
+}
