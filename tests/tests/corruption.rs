@@ -3,7 +3,7 @@
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::ask;
-use oxetcd_tests::cluster::{Cluster, plan};
+use oxetcd_tests::cluster::{Cluster, Seats, plan};
 use oxetcd_tests::places::{Reference, our_etcd};
 use oxetcd_tests::process::{Launch, Server};
 use oxetcd_tests::temp::TempDir;
@@ -147,4 +147,38 @@ async fn rotten_data_is_found_before_a_member_serves_again() {
     let (_, launch) = rot(&mut cluster, 0).await;
     let refusal = launch.try_start().expect_err("it differs from its peers");
     assert!(refusal.log.contains("found data inconsistency with peers"), "{refusal}");
+}
+
+#[tokio::test]
+async fn initial_check_does_not_pass_without_comparing() {
+    let folder = TempDir::for_cluster("unchecked-start");
+    let check = ["--feature-gates=InitialCorruptCheck=true"];
+    let mut seats = Seats::found(&[our_etcd(), our_etcd()], folder.path(), &check);
+    seats.agree().await;
+    seats.stop(0);
+    seats.stop(1);
+    // A member serves its peers only after its own check, so at least the one that finishes first has compared nothing.
+    seats.start_these(&[0, 1]);
+    let logs = [0, 1].map(|n| seats.server(n).log());
+    let unchecked = logs.iter().find(|log| log.contains("initial corruption check was inconclusive"));
+    assert!(unchecked.is_some_and(|log| !log.contains("checking passed")), "{logs:#?}");
+}
+
+#[tokio::test]
+async fn corrupted_leader_is_blamed_instead_of_a_follower() {
+    let folder = TempDir::for_cluster("corrupted-leader");
+    let mut cluster = cluster(&folder, ours(), &[]).await;
+    let (member, launch) = rot(&mut cluster, 0).await;
+    // Only this member runs the check, and only while it leads.
+    cluster.members.push(launch.with_flags(EVERY_SECOND).try_start().unwrap_or_else(|refusal| panic!("{refusal}")));
+    let until = Instant::now() + PATIENCE;
+    while status(&cluster.members[0]).await.errors.iter().all(|error| !error.contains("CORRUPT")) {
+        for server in &cluster.members[..2] {
+            let request = pb::MoveLeaderRequest { target_id: member };
+            // Only the leader accepts it.
+            let _moved = call::<pb::MoveLeaderResponse>(server, ask::MOVE_LEADER, &request).await;
+        }
+        assert!(Instant::now() < until, "no alarm:\n{}", cluster.members[2].log());
+    }
+    blamed(&cluster, member).await;
 }

@@ -1,5 +1,8 @@
-//! Checks that members hold the same data: before this one serves again, and from time to time while it leads. What is
-//! compared is `server::corruption`'s; here peers are asked. A thread of its own, since hashes take long.
+//! Corruption checks: compares this member's key-value hash with its peers' at startup and, on the leader, periodically.
+//!
+//! `server::corruption` decides what counts as a mismatch; this module fetches the hashes and logs the results. Two hashes
+//! are comparable only if both members have the same compact revision. A check reports success only for the peers that it
+//! compared, and names the others. Periodic checks run on their own thread because hashing reads the whole database.
 
 use super::core::Message;
 use super::courtesy::Courtesy;
@@ -25,6 +28,8 @@ pub struct Checker {
     cluster: u64,
     asker: Asker,
     runtime: Runtime,
+    /// How long one peer may take to respond.
+    timeout: Duration,
 }
 
 /// Answers by member; `None` of one that gave none.
@@ -41,28 +46,39 @@ impl Checker {
             .build()
             .map_err(|e| Fatal::new(format!("cannot check members' data: {e}")))?;
         let asker = Asker::new(connector, limit, limit);
-        Ok(Checker { own, cluster, asker, runtime })
+        Ok(Checker { own, cluster, asker, runtime, timeout: limit })
     }
 
-    /// Compares a member that has not begun to serve with its peers.
+    /// Compares this member's data with its peers' before it starts serving.
+    ///
+    /// Peers that cannot be compared do not prevent the start, because a whole cluster must be able to restart.
     ///
     /// # Errors
-    /// It differs from some of them.
+    /// The hash of a comparable peer differs, or the backend cannot be read.
     pub fn check_before_start(&self, applied: &Applied) -> Result<(), Fatal> {
-        info!("local-member-id" = hex(self.own), "starting initial corruption check");
+        let local_member_id = hex(self.own);
+        info!(local_member_id, timeout = go::format_duration(self.timeout), "starting initial corruption check");
         let own = hash(applied, &|_| ())?;
         let answers = self.runtime.block_on(self.ask_all(applied, own.revision));
-        let answered = answers.into_iter().filter_map(|(id, answer)| Some((id, answer?))).collect();
-        let differing = differing(own, &answered);
-        for id in &differing {
+        let answered: BTreeMap<u64, PeerHash> = answers.iter().filter_map(|(id, a)| Some((*id, (*a)?))).collect();
+        let members = applied.members();
+        for (id, peer) in answered.iter().filter(|(_, peer)| peer.hash != own.hash) {
+            let what = if peer.compact_revision == own.compact_revision { "hash" } else { "compact revision" };
+            let urls = members.iter().find(|member| member.id == *id).map(|member| member.peer_ur_ls.clone());
             warn!(
-                "local-member-revision" = own.revision,
-                "local-member-hash" = own.hash,
-                "remote-peer-id" = hex(*id),
-                "remote-peer-hash" = answered[id].hash,
-                "found different hash values from remote peer"
+                local_member_id,
+                local_member_revision = own.revision,
+                local_member_compact_revision = own.compact_revision,
+                local_member_hash = own.hash,
+                remote_peer_id = hex(*id),
+                remote_peer_endpoints = ?urls.unwrap_or_default(),
+                remote_peer_revision = peer.revision,
+                remote_peer_compact_revision = peer.compact_revision,
+                remote_peer_hash = peer.hash,
+                "found different {what} values from remote peer"
             );
         }
+        let differing = differing(own, &answered);
         if !differing.is_empty() {
             let ids: Vec<String> = differing.into_iter().map(hex).collect();
             return Err(Fatal::new(format!(
@@ -73,7 +89,21 @@ impl Checker {
                 ids.join(", ")
             )));
         }
-        info!("local-member-id" = hex(self.own), "initial corruption checking passed; no corruption");
+        let (compared_peer_ids, skipped_peer_ids) = split_comparable(own, &answers);
+        if answers.is_empty() {
+            info!(local_member_id, "skipped initial corruption check; this member has no peers to compare with");
+        } else if compared_peer_ids.is_empty() {
+            warn!(
+                local_member_id,
+                ?skipped_peer_ids,
+                "initial corruption check was inconclusive; no peer returned a comparable hash, starting unverified"
+            );
+        } else {
+            if !skipped_peer_ids.is_empty() {
+                warn!(local_member_id, ?skipped_peer_ids, "initial corruption check was not able to check all peers");
+            }
+            info!(local_member_id, ?compared_peer_ids, "initial corruption checking passed; no corruption");
+        }
         Ok(())
     }
 
@@ -92,21 +122,30 @@ impl Checker {
                     let peer::HashKv { hash, compact_revision, revision, .. } = found;
                     return Some(PeerHash { hash, compact_revision, revision });
                 }
-                Err(e) => note_failure(&url, revision, &e),
+                Err(e) => note_failure(self.own, &url, revision, &e),
             }
         }
         None
     }
 }
 
-fn note_failure(url: &Url, revision: i64, e: &Unanswered) {
+/// Returns the IDs of the peers whose hash is comparable with `own`, and the IDs of the other peers.
+fn split_comparable(own: KvHash, answers: &Answers) -> (Vec<String>, Vec<String>) {
+    let ids = |comparable: bool| {
+        let is_comparable = |peer: &Option<PeerHash>| peer.is_some_and(|p| p.compact_revision == own.compact_revision);
+        answers.iter().filter(|(_, peer)| is_comparable(peer) == comparable).map(|(id, _)| hex(*id)).collect()
+    };
+    (ids(true), ids(false))
+}
+
+fn note_failure(own: u64, url: &Url, revision: i64, e: &Unanswered) {
     let what = match e {
         Unanswered::Refused(api::Error::FutureRev) => "cannot fetch hash from slow remote peer",
         Unanswered::Refused(api::Error::Compacted) => "cannot fetch hash from remote peer; local member is behind",
         Unanswered::Refused(api::Error::ClusterIDMismatch) => "cluster ID mismatch",
         _ => "failed hash kv request",
     };
-    warn!("requested-revision" = revision, "remote-peer-endpoint" = %url, error = %e, "{what}");
+    warn!(local_member_id = hex(own), requested_revision = revision, remote_peer_endpoint = %url, error = %e, "{what}");
 }
 
 /// Of the newest revision.
@@ -138,6 +177,13 @@ pub fn start(config: &Config, checker: Checker, shared: &Arc<Shared>, core: &Inb
     let compactions = Some(Duration::from_nanos(every)).filter(|_| config.enabled(Gate::CompactHashCheck));
     if data.is_none() && compactions.is_none() {
         return Ok(());
+    }
+    if let Some(interval) = data {
+        info!(
+            local_member_id = hex(checker.own),
+            interval = go::format_duration(interval),
+            "enabled corruption checking"
+        );
     }
     let (shared, core) = (shared.clone(), core.clone());
     let watch = move || {
@@ -186,12 +232,31 @@ impl Watchman {
         self.catch_up()?;
         let applied = self.shared.applied.load_full();
         let after = (self.hash(&applied)?, applied.revision());
-        let answered: BTreeMap<u64, PeerHash> = answers.into_iter().filter_map(|(id, a)| Some((id, a?))).collect();
+        let answered: BTreeMap<u64, PeerHash> = answers.iter().filter_map(|(id, a)| Some((*id, (*a)?))).collect();
         if let Some((id, why)) = suspect(self.checker.own, before, after, &answered) {
-            warn!("member-id" = hex(id), "leader-revision" = after.1, "{why}");
-            self.alarm(id);
+            let peer = answered.get(&id);
+            warn!(
+                leader_revision = after.1,
+                leader_compact_revision = before.compact_revision,
+                leader_hash = before.hash,
+                follower_revision = peer.map(|peer| peer.revision),
+                follower_compact_revision = peer.map(|peer| peer.compact_revision),
+                follower_hash = peer.map(|peer| peer.hash),
+                follower_peer_id = peer.map(|_| hex(id)),
+                "{why}"
+            );
+            // Go always blames the follower. If a quorum agrees, blame the members outside it, which may be the leader:
+            // operators wipe the member that the alarm names.
+            match compare_compaction(self.checker.own, before, &answers) {
+                Verdict::Corrupt(minority) if minority != [0] => minority.into_iter().for_each(|id| self.alarm(id)),
+                _ => self.alarm(id),
+            }
         }
-        info!("number-of-peers-checked" = answered.len(), "finished peer corruption check");
+        let (compared, skipped_peer_ids) = split_comparable(before, &answers);
+        if !skipped_peer_ids.is_empty() {
+            warn!(?skipped_peer_ids, "peer corruption check was not able to check all peers");
+        }
+        info!(number_of_peers_checked = compared.len(), "finished peer corruption check");
         Ok(())
     }
 
@@ -212,27 +277,57 @@ impl Watchman {
         let mut hashes: Vec<KvHash> =
             applied.compaction_hashes().iter().copied().filter(|hash| hash.revision > self.checked).collect();
         hashes.sort_unstable_by_key(|hash| std::cmp::Reverse(hash.revision));
+        let leader_id = hex(self.checker.own);
+        info!(
+            local_member_id = leader_id,
+            timeout = go::format_duration(self.checker.timeout),
+            "starting compact hash check"
+        );
+        let mut number_of_hashes_checked = 0_u64;
         for hash in hashes {
             let answers = self.checker.runtime.block_on(self.checker.ask_all(&applied, hash.revision));
+            let number_of_peers_checked = split_comparable(hash, &answers).0.len();
+            number_of_hashes_checked += 1;
             match compare_compaction(self.checker.own, hash, &answers) {
-                Verdict::Unknown => {}
+                Verdict::Unknown => warn!(
+                    number_of_peers_checked,
+                    number_of_peers = answers.len(),
+                    revision = hash.revision,
+                    "compactRevision" = hash.compact_revision,
+                    "skipped revision in compaction hash check; was not able to check all peers"
+                ),
                 Verdict::Same => {
+                    if number_of_peers_checked > 0 {
+                        info!(
+                            number_of_peers_checked,
+                            revision = hash.revision,
+                            "compactRevision" = hash.compact_revision,
+                            "successfully checked hash on whole cluster"
+                        );
+                    }
                     self.checked = hash.revision;
                     break;
                 }
                 Verdict::Corrupt(members) => {
-                    let ids: Vec<String> = members.iter().copied().map(hex).collect();
+                    let quorum_exist = members != [0];
+                    let unidentified =
+                        " but cannot identify the corrupted members, so intentionally set the memberID as 0";
                     error!(
-                        "revision" = hash.revision,
-                        "member-ids" = ids.join(","),
-                        "Detected compaction hash mismatch"
+                        leader_id,
+                        leader_revision = hash.revision,
+                        leader_compact_revision = hash.compact_revision,
+                        leader_hash = hash.hash,
+                        peer_ids = members.iter().copied().map(hex).collect::<Vec<_>>().join(","),
+                        quorum_exist,
+                        "Detected compaction hash mismatch{}",
+                        if quorum_exist { "" } else { unidentified }
                     );
                     members.into_iter().for_each(|id| self.alarm(id));
                     break;
                 }
             }
         }
-        info!("finished compaction hash check");
+        info!(number_of_hashes_checked, "finished compaction hash check");
         Ok(())
     }
 
