@@ -171,7 +171,7 @@ async fn corrupted_leader_is_blamed_instead_of_a_follower() {
     let (member, launch) = rot(&mut cluster, 0).await;
     // Only this member runs the check, and only while it leads.
     cluster.members.push(launch.with_flags(EVERY_SECOND).try_start().unwrap_or_else(|refusal| panic!("{refusal}")));
-    let until = Instant::now() + PATIENCE;
+    let until = Instant::now() + Duration::from_secs(120);
     while status(&cluster.members[0]).await.errors.iter().all(|error| !error.contains("CORRUPT")) {
         for server in &cluster.members[..2] {
             let request = pb::MoveLeaderRequest { target_id: member };

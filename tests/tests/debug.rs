@@ -1,5 +1,8 @@
 //! What is served below `/debug/` to those who look into a member, beside Go etcd 3.7: when it is served, the pages of calls and
-//! events, and profiles in pprof's format.
+//! events, and profiles in pprof's format. `log_events` checks the log.
+
+mod log_events;
+mod tools;
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::cluster::Seats;

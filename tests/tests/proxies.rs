@@ -538,7 +538,7 @@ async fn members_that_come_are_found_where_the_proxy_looks_for_them() {
     let folder = TempDir::for_cluster("proxy-sync");
     let mut seats = Seats::found(&vec![our_etcd(); 3], &folder.join("cluster"), &[]);
     // It is told of one.
-    let proxy = proxy(&seats.url(0), &["--endpoints-auto-sync-interval=20ms", "--debug"]);
+    let proxy = proxy(&seats.url(0), &["--endpoints-auto-sync-interval=20ms"]);
     let wire = Wire::connect(&proxy.url()).await;
     assert!(proxy.wait_for_log("set etcd endpoints by autoSync"), "{}", proxy.log());
     let all = || seats.urls().iter().all(|url| proxy.log().contains(url.as_str()));

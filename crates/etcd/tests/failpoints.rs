@@ -394,7 +394,7 @@ fn joins(point: &str) {
         wait(put(&channel, &format!("k{n}"))).expect("a put is served");
     }
     // From now on the log in memory does not begin at its beginning.
-    two.first.line_with("saved snapshot at index");
+    two.first.line_with("saved snapshot to disk");
     two.add(true);
     let mut second = two.second(&format!("{point}=panic"));
     second.assert_panicked(point, package(point));

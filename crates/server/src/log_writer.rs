@@ -55,8 +55,6 @@ pub struct Logged {
     pub left: u64,
     /// Bytes of the entries that were appended, as [`cost`] has them.
     pub appended: u64,
-    /// What an operator should read.
-    pub notes: Vec<String>,
 }
 
 /// Bytes that entries take in the log, at most.
@@ -214,7 +212,7 @@ impl LogWriter {
             self.wal.purge(1)?;
         }
         if let Err(e) = self.prepare_next() {
-            self.done.notes.push(format!("the next log segment can't be prepared, free some space: {e}"));
+            tracing::error!(size = self.wal.segment_bytes(), error = %e, "failed to preallocate space when creating a new WAL");
         }
         Ok(())
     }

@@ -241,6 +241,10 @@ impl Store {
             Err(Error::Refused(e)) => Err(e),
             Err(fatal) => return Err(fatal),
         };
+        if let Some(error) = reply.as_ref().err().filter(|e| **e != api::Error::Compacted) {
+            let request = format!("header:<ID:{id}> {}", Kind::NAMES[kind as usize]);
+            tracing::warn!(request, %error, "failed to apply request");
+        }
         self.counts.done(kind, reply.as_ref().map(drop));
         self.advance(entry, old);
         Ok(Some(Applying { deleted: 0, request_id: Some(id), reply, effects }))
@@ -610,6 +614,9 @@ impl Store {
     fn save_alarm(&mut self, (member_id, alarm): (u64, i32), on: bool) {
         let key = pb::AlarmMember { member_id, alarm }.encode_to_vec();
         self.set(schema::ALARM, &key, on.then(Bytes::new));
+        // These are the lines of Go etcd 3.5. Later releases log nothing when an alarm changes.
+        let alarm = pb::AlarmType::try_from(alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
+        tracing::warn!(alarm, from = format!("{member_id:x}"), "alarm {}", if on { "raised" } else { "disarmed" });
     }
 
     fn set_cluster_version(&mut self, version: &str, effects: &mut Vec<Effect>) {
@@ -645,8 +652,14 @@ impl Store {
         };
         let reply = self.check_conf_change(&change, &context);
         match &reply {
-            Ok(()) => self.change_members(&change, context),
-            Err(_) => change.node_id = 0,
+            Ok(()) => {
+                self.log_member_change(&change, &context);
+                self.change_members(&change, context);
+            }
+            Err(error) => {
+                tracing::error!("shouldApplyV3" = true, %error, "Validation on configuration change failed");
+                change.node_id = 0;
+            }
         }
         self.advance(entry, false);
         Ok(ApplyingConf { request_id, change: Some(change), reply })

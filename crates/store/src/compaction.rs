@@ -96,6 +96,7 @@ impl Store {
             self.next_compaction = Some(revision);
             return;
         }
+        tracing::info!(revision, "compact tree index");
         let hasher = previous.map(|previous| KvHasher::new(revision, previous));
         self.compaction =
             Some(Compaction { revision, phase: Phase::Index, from: Bytes::new(), hasher, kept: Arc::default() });
@@ -120,9 +121,17 @@ impl Store {
             return;
         }
         self.counts.compactions += 1;
+        self.counts.last_compaction = swept.revision;
         if let Some(hasher) = swept.hasher {
             let hashes: &mut Vec<KvHash> = Arc::make_mut(&mut self.s.hashes);
-            hashes.push(hasher.finish());
+            let done = hasher.finish();
+            tracing::info!(
+                hash = done.hash,
+                revision = done.revision,
+                compact_revision = done.compact_revision,
+                "storing new hash"
+            );
+            hashes.push(done);
             hashes.drain(..hashes.len().saturating_sub(HASHES));
         }
         if let Some(next) = self.next_compaction.take() {

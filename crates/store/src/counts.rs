@@ -81,6 +81,8 @@ pub struct Counts {
     pub compacted: u64,
     /// Compactions that came to their end.
     pub compactions: u64,
+    /// Revision of the compaction that finished last; 0 if none has.
+    pub last_compaction: i64,
 }
 
 impl Default for Counts {
@@ -98,6 +100,7 @@ impl Default for Counts {
             ttl_sum: 0,
             compacted: 0,
             compactions: 0,
+            last_compaction: 0,
         }
     }
 }

@@ -1,4 +1,6 @@
-//! Whose fault it was.
+//! The store's error type.
+
+use std::path::Path;
 
 /// Why the store did not do what it was asked.
 #[derive(Debug)]
@@ -7,6 +9,17 @@ pub enum Error {
     Refused(api::Error),
     /// The page store failed or is corrupt: the member must stop.
     Fatal(String),
+}
+
+impl Error {
+    /// Adds the path of the backend file to a fatal error that does not name it yet.
+    pub(crate) fn in_file(self, path: &Path) -> Error {
+        let path = path.display().to_string();
+        match self {
+            Error::Fatal(text) if !text.contains(&path) => Error::Fatal(format!("{text} (file {path})")),
+            other => other,
+        }
+    }
 }
 
 impl std::fmt::Display for Error {

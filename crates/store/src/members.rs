@@ -1,6 +1,8 @@
 //! Members, versions and alarms: the small state, and its bytes in the page store.
 
+use crate::Store;
 use api::pb::etcdserverpb as pb;
+use api::raft::{ConfChange, ConfChangeKind};
 use serde::{Deserialize, Serialize};
 
 /// A member as bucket `members` and conf changes hold it. Field order is Go's.
@@ -40,6 +42,45 @@ impl Member {
     /// JSON as Go's encoding/json writes it: `<`, `>`, `&` and U+2028/9 escaped.
     pub fn json(&self) -> String {
         go_json(self)
+    }
+}
+
+impl Store {
+    /// Logs a valid membership change in Go etcd's words. Call before the change is applied.
+    pub(crate) fn log_member_change(&self, change: &ConfChange, context: &ChangeContext) {
+        let [cluster_id, local_member_id, id] =
+            [self.s.identity.0, self.s.identity.1, change.node_id].map(|id| format!("{id:x}"));
+        let urls = |member: &Member| member.peer_urls.clone().unwrap_or_default();
+        let before = self.s.members.get(&change.node_id).cloned().unwrap_or_default();
+        match change.kind {
+            ConfChangeKind::AddNode if context.is_promote => {
+                tracing::info!(cluster_id, local_member_id, promoted_member_id = id, "promote member");
+            }
+            ConfChangeKind::AddNode | ConfChangeKind::AddLearnerNode => tracing::info!(
+                cluster_id,
+                local_member_id,
+                added_peer_id = id,
+                added_peer_peer_urls = ?urls(&context.member),
+                added_peer_is_learner = change.kind == ConfChangeKind::AddLearnerNode,
+                "added member"
+            ),
+            ConfChangeKind::UpdateNode => tracing::info!(
+                cluster_id,
+                local_member_id,
+                updated_remote_peer_id = id,
+                updated_remote_peer_urls = ?urls(&context.member),
+                updated_remote_peer_is_learner = before.is_learner,
+                "updated member"
+            ),
+            ConfChangeKind::RemoveNode => tracing::info!(
+                cluster_id,
+                local_member_id,
+                removed_remote_peer_id = id,
+                removed_remote_peer_urls = ?urls(&before),
+                removed_remote_peer_is_learner = before.is_learner,
+                "removed member"
+            ),
+        }
     }
 }
 

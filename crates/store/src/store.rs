@@ -97,9 +97,12 @@ impl Store {
     /// # Errors
     /// The file is locked, damaged, of an unknown schema, or uses a feature that this build lacks.
     pub fn open(disk: SharedDisk, path: &Path, options: Options) -> Result<Store, Error> {
-        let db = Db::open(disk.clone(), path, bolt_options(&options))?;
-        create_buckets(&db)?;
-        Store::read(disk, path, options, db)
+        let open = || {
+            let db = Db::open(disk.clone(), path, bolt_options(&options))?;
+            create_buckets(&db)?;
+            Store::read(disk, path, options, db)
+        };
+        open().map_err(|e| e.in_file(path))
     }
 
     /// A second one of the same file, for comparison; the file stays this one's.
@@ -415,6 +418,11 @@ impl Store {
         self.s.cluster_version()
     }
 
+    /// Returns the downgrade state as of the newest applied entry.
+    pub fn downgrade(&self) -> &Downgrade {
+        &self.s.downgrade
+    }
+
     /// The schema's version, if it has one.
     pub fn storage_version(&self) -> Option<&str> {
         self.s.storage_version.as_deref()
@@ -656,7 +664,7 @@ impl Defragment {
     /// # Errors
     /// Refused, as in Go etcd: the copy could not be made (no space, say); the old file stays. Fatal: the rename failed.
     pub fn run(&mut self, pace: Pace<'_>) -> Result<(), Error> {
-        let db = match self.copy(pace) {
+        let db = match self.copy(pace).map_err(|e| e.in_file(&self.tmp)) {
             Ok(db) => db,
             Err(e) => {
                 // What can't be removed now is removed by the next defragmentation or start.
@@ -665,17 +673,17 @@ impl Defragment {
             }
         };
         failpoint::point!("defragBeforeRename");
-        self.disk.rename(&self.tmp, &self.path).map_err(io)?;
+        self.disk.rename(&self.tmp, &self.path).map_err(io(&self.path))?;
         if !failpoint::mutant!("defragmentNameSyncSkipped") {
-            self.disk.sync_dir(self.path.parent().unwrap_or(Path::new("/"))).map_err(io)?;
+            self.disk.sync_dir(self.path.parent().unwrap_or(Path::new("/"))).map_err(io(&self.path))?;
         }
         self.made = Some(db);
         Ok(())
     }
 
     fn copy(&self, pace: Pace<'_>) -> Result<Db, Error> {
-        if self.disk.exists(&self.tmp).map_err(io)? {
-            self.disk.remove_file(&self.tmp).map_err(io)?;
+        if self.disk.exists(&self.tmp).map_err(io(&self.tmp))? {
+            self.disk.remove_file(&self.tmp).map_err(io(&self.tmp))?;
         }
         let options = bolt::Options { page_size: Some(self.from.page_size()), ..self.options.clone() };
         failpoint::point!("defragOpenFileError", |v| return Err(Error::Fatal(v.to_string())));
@@ -687,6 +695,6 @@ impl Defragment {
     }
 }
 
-fn io(e: std::io::Error) -> Error {
-    Error::Fatal(format!("defragment: {e}"))
+fn io(path: &Path) -> impl FnOnce(std::io::Error) -> Error + '_ {
+    move |e| Error::Fatal(format!("defragment: {}: {e}", path.display()))
 }

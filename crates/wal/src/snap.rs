@@ -105,7 +105,7 @@ impl Snapshotter {
         let older = snaps[..surplus].iter().copied().filter(|n| snap_index(n).is_some_and(|index| index < recorded));
         let images = names.iter().filter(|n| image_index(n).is_some_and(|index| index <= applied));
         let all: Vec<&String> = older.chain(images).collect();
-        self.remove(&all)
+        self.remove(&all, "purged")
     }
 
     /// Deletes what an interrupted save, receive or defragmentation left, and other members' databases but that of `image`: raft
@@ -117,17 +117,19 @@ impl Snapshotter {
             is_unwanted || name.starts_with("tmp") || name.starts_with("db.tmp")
         };
         let leftovers: Vec<&String> = names.iter().filter(is_leftover).collect();
-        self.remove(&leftovers)
+        self.remove(&leftovers, "deleted orphaned file")
     }
 
     fn names(&self) -> Result<Vec<String>, WalError> {
         self.disk.read_dir(&self.dir).map_err(io_at(&self.dir, "list"))
     }
 
-    fn remove(&self, names: &[&String]) -> Result<(), WalError> {
+    /// Deletes the files durably, and logs `message` for each.
+    fn remove(&self, names: &[&String], message: &str) -> Result<(), WalError> {
         for name in names {
             let path = self.dir.join(name);
             self.disk.remove_file(&path).map_err(io_at(&path, "remove"))?;
+            tracing::info!(path = %path.display(), "{message}");
         }
         if names.is_empty() { Ok(()) } else { self.sync_dir() }
     }
@@ -135,8 +137,8 @@ impl Snapshotter {
     fn set_aside(&self, path: &Path, what: &str) -> Result<(), WalError> {
         let mut broken = path.as_os_str().to_owned();
         broken.push(".broken");
-        tracing::warn!(path = %path.display(), what, "a snapshot file is damaged and was renamed .broken");
         self.disk.rename(path, Path::new(&broken)).map_err(io_at(path, "rename"))?;
+        tracing::warn!(path = %path.display(), broken_path = %broken.display(), error = what, "renamed to a broken snap file");
         self.sync_dir()
     }
 

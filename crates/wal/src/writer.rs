@@ -232,7 +232,6 @@ impl Wal {
         self.alive()?;
         let names = segment::list(self.disk.as_ref(), &self.dir)?;
         let surplus = if max == 0 { 0 } else { names.len().saturating_sub(max) };
-        let mut removed = false;
         for name in &names[..surplus] {
             let ours = self.segments.iter().any(|s| s.name == *name);
             if ours
@@ -246,10 +245,7 @@ impl Wal {
             if !failpoint::mutant!("purgeSyncSkipped") {
                 self.disk.sync_dir(&self.dir).map_err(io_at(&self.dir, "sync"))?;
             }
-            removed = true;
-        }
-        if removed {
-            tracing::info!(dir = %self.dir.display(), max, "purged log segments");
+            tracing::info!(path = %path.display(), "purged");
         }
         Ok(())
     }
@@ -327,6 +323,7 @@ impl Wal {
         self.offset = self.encoder.buffer.len() as u64;
         (self.head, self.zeroed) = (self.offset, 0);
         self.encoder.buffer.clear();
+        tracing::info!(path = %target.display(), "created a new WAL segment");
         self.segments.push(Segment { name, path: target, file });
         Ok(())
     }
@@ -493,7 +490,7 @@ fn new_file(disk: &dyn Disk, path: &Path, bytes: u64) -> Result<Box<dyn File>, W
 fn settle_tail(disk: &dyn Disk, dir: &Path, tail: &Segment, end: End, segment_bytes: u64) -> Result<(), WalError> {
     if end.torn {
         keep_torn(disk, tail)?;
-        tracing::warn!(path = %tail.path.display(), offset = end.offset, "repaired a torn record at the end of the log");
+        tracing::info!(path = %tail.path.display(), offset = end.offset, error = "unexpected EOF", "repaired WAL");
     }
     // Where a sync failed, the kernel takes what it should have written for clean: no later one would write it.
     if !failpoint::mutant!("tailRewriteSkipped") {

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
-use tracing::{error, info};
+use tracing::{info, warn};
 
 /// Requests taken between two turns: enough for a good group commit, few enough to keep ticks on time.
 const BATCH_MAX: usize = 4096;
@@ -134,8 +134,10 @@ impl Core {
         let since = self.peers.active_since_ms(now);
         let voters = self.member.applied().members().into_iter().filter(|m| !m.is_learner && m.id != own);
         let connected = voters.filter_map(|m| Some((since.get(&m.id)?, m.id)));
-        let Some((_, target_id)) = connected.min().filter(|_| self.member.leader() == own) else { return Ok(()) };
-        info!("transferee-member-id" = format!("{target_id:x}"), "leadership transfer starting");
+        let Some((_, target_id)) = connected.min().filter(|_| self.member.leader() == own) else {
+            super::events::skipped_leadership_transfer(&self.member);
+            return Ok(());
+        };
         let request = Request::MoveLeader(pb::MoveLeaderRequest { target_id });
         self.member.call(now, Ticket::then(|_| ()), request);
         self.deliver_now(outputs)?;
@@ -236,8 +238,8 @@ impl Core {
         if self.shared.removed.swap(true, Ordering::AcqRel) {
             return;
         }
-        error!(error = "the member has been permanently removed from the cluster", "server error");
-        error!("data-dir used by this member must be removed");
+        warn!(error = "the member has been permanently removed from the cluster", "server error");
+        warn!("data-dir used by this member must be removed");
         let stop = || {
             std::thread::sleep(REMOVED_WAIT);
             if let Err(e) = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM) {
@@ -361,7 +363,10 @@ impl Core {
     fn tell_health(&self) {
         let defragments = self.ill_while_defragmenting && self.member.is_defragmenting();
         let healthy = !defragments && !self.member.is_leaderless();
-        self.shared.healthy.send_if_modified(|was| std::mem::replace(was, healthy) != healthy);
+        if self.shared.healthy.send_if_modified(|was| std::mem::replace(was, healthy) != healthy) {
+            let reason = if defragments { "defrag is active" } else { "no leader" };
+            super::events::grpc_status_changed((!healthy).then_some(reason));
+        }
     }
 
     /// Answers go first: the hub's thread, once woken, takes processor and network for as long as there are watchers.
@@ -405,6 +410,7 @@ impl Core {
                     }
                 }
                 Output::Note(text) => info!("{text}"),
+                Output::RaftLog(line) => super::events::raft(&line),
                 Output::MembersChanged => changed = true,
                 Output::SendSnapshot { message, applied } => self.peers.send_snapshot(message, &applied),
                 Output::Replaced { applied } => {
@@ -477,6 +483,6 @@ pub fn checkpointer(
 
 /// The disk failed, or state is corrupt: no reply, no retry.
 pub fn die(e: &Fatal) -> ! {
-    Note::new(Level::Fatal, "the member stops").text("error", &e.to_string()).log();
+    super::events::with_backend_path(Note::new(Level::Fatal, "the member stops").text("error", &e.to_string())).log();
     std::process::exit(1);
 }

@@ -34,7 +34,7 @@ impl Incoming {
     /// The folder takes no file.
     pub fn create(folder: &Path, index: u64) -> io::Result<Incoming> {
         let temporary = folder.join(format!("tmp.{index}.{}", RECEIVED.fetch_add(1, Ordering::Relaxed)));
-        let file = File::create(&temporary)?;
+        let file = File::create(&temporary).map_err(failed("create", &temporary))?;
         let path = folder.join(image_name(index));
         Ok(Incoming { index, file, temporary, path, begun: Instant::now(), unsynced: 0 })
     }
@@ -42,7 +42,8 @@ impl Incoming {
     /// A member of Go that was killed may send a database that is further on than its snapshot says. It can't be installed: what lies
     /// between would be missing from the log. Its leader sends another when it hears that this one failed.
     fn check(&self) -> io::Result<()> {
-        let stored = store::stored_index(RealDisk::shared(), &self.temporary).map_err(io::Error::other)?;
+        let stored = store::stored_index(RealDisk::shared(), &self.temporary).map_err(io::Error::other);
+        let stored = stored.map_err(failed("read", &self.temporary))?;
         match stored == self.index {
             true => Ok(()),
             false => {
@@ -53,17 +54,23 @@ impl Incoming {
 
     /// Gives it its name.
     fn keep(&self) -> io::Result<()> {
-        std::fs::rename(&self.temporary, &self.path)?;
-        File::open(self.path.parent().unwrap_or(Path::new("/")))?.sync_all()
+        std::fs::rename(&self.temporary, &self.path).map_err(failed("rename to", &self.path))?;
+        let dir = self.path.parent().unwrap_or(Path::new("/"));
+        File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync", dir))
     }
+}
+
+/// Returns a function for `map_err` that adds the operation and the path to an I/O error.
+fn failed<'a>(operation: &'a str, path: &'a Path) -> impl FnOnce(io::Error) -> io::Error + 'a {
+    move |e| io::Error::new(e.kind(), format!("{operation} {}: {e}", path.display()))
 }
 
 impl ImageSink for Incoming {
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.file.write_all(bytes)?;
+        self.file.write_all(bytes).map_err(failed("write", &self.temporary))?;
         self.unsynced += bytes.len();
         if self.unsynced >= SYNC_EVERY {
-            self.file.sync_data()?;
+            self.file.sync_data().map_err(failed("sync", &self.temporary))?;
             self.unsynced = 0;
         }
         Ok(())
@@ -71,13 +78,15 @@ impl ImageSink for Incoming {
 
     fn finish(self: Box<Self>) -> io::Result<()> {
         let written = Instant::now();
-        self.file.sync_all()?;
+        self.file.sync_all().map_err(failed("sync", &self.temporary))?;
         metrics::SNAP_DB_FSYNC.observe_seconds(written.elapsed());
         if let Err(e) = self.check() {
             self.abandon();
             return Err(e);
         }
         self.keep()?;
+        let bytes = self.file.metadata().map_or(0, |metadata| metadata.len());
+        tracing::info!(path = %self.path.display(), bytes, size = go::bytes_text(bytes), "saved database snapshot to disk");
         metrics::SNAP_DB_SAVE.observe_seconds(self.begun.elapsed());
         Ok(())
     }

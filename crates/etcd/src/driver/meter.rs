@@ -1,6 +1,7 @@
 //! From what the core's thread knows to metrics: after each of its turns, by that thread alone. Counting so costs no
 //! read-modify-write; what others look up stands under one short lock.
 
+use super::events::size_text;
 use super::{Shared, slow};
 use raft::progress::ProgressState;
 use rpc::metrics::{self, Progress, RaftFigures};
@@ -30,6 +31,8 @@ pub struct Meter {
     /// Compactions that were seen to end, and when the one under way was asked for.
     compactions: u64,
     compaction: Option<Instant>,
+    /// Total of revisions that compactions had removed when the last one finished.
+    compacted: u64,
     /// Seconds that an entry has taken which is not yet applied as a whole.
     steps: f64,
 }
@@ -76,7 +79,7 @@ impl Meter {
     }
 
     /// A compaction came to its end.
-    fn count_compactions(&mut self, figures: &Figures<'_>, revision: i64) {
+    fn count_compactions(&mut self, figures: &Figures<'_>, hashes: &[store::KvHash]) {
         let counts = figures.counts;
         metrics::COMPACTION_KEYS.set(counts.compacted);
         if std::mem::replace(&mut self.compactions, counts.compactions) == counts.compactions {
@@ -87,11 +90,17 @@ impl Meter {
         if let Some(took) = took {
             metrics::COMPACTION_TOTAL.observe(took.as_secs_f64() * 1000.0);
         }
+        // The store's compact revision may already be that of a later compaction, which is still queued.
+        let compact_revision = counts.last_compaction;
         info!(
-            "compact-revision" = revision,
+            compact_revision,
             took = took.map(go::format_duration),
-            "current-db-size-bytes" = figures.db_size,
-            "current-db-size-in-use-bytes" = figures.db_in_use,
+            number_of_keys_compacted = counts.compacted - std::mem::replace(&mut self.compacted, counts.compacted),
+            hash = hashes.iter().find(|hash| hash.revision == compact_revision).map(|hash| hash.hash),
+            current_db_size_bytes = figures.db_size,
+            current_db_size = size_text(figures.db_size),
+            current_db_size_in_use_bytes = figures.db_in_use,
+            current_db_size_in_use = size_text(figures.db_in_use),
             "finished scheduled compaction"
         );
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
@@ -134,7 +143,7 @@ impl Meter {
         for (why, count) in figures.unpromoted {
             metrics::PROMOTE_FAILURES.with(&[why], |counter| counter.set(*count));
         }
-        self.count_compactions(&figures, member.applied().compact_revision());
+        self.count_compactions(&figures, member.applied().compaction_hashes());
         let status = member.raft().basic_status();
         if status.leader != 0 && status.leader != self.leader {
             metrics::LEADER_CHANGES.inc();

@@ -14,6 +14,7 @@ mod corruption;
 pub mod courtesy;
 mod disk;
 pub mod door;
+mod events;
 mod first_election;
 mod forward;
 mod heartbeats;

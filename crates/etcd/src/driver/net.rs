@@ -300,12 +300,17 @@ pub fn threads() -> usize {
 }
 
 /// How clients are served at an address, in etcd's words.
-fn tell_of(address: &str, security: &Security) {
+fn tell_of(address: &str, offer: Offer, security: &Security) {
+    let traffic = match offer {
+        Offer::All => "grpc+http",
+        Offer::Grpc => "grpc",
+        _ => "http",
+    };
     if let Security::Plain | Security::Either(_) = security {
-        info!(address, "serving client traffic insecurely; this is strongly discouraged!");
+        info!(traffic, address, "serving client traffic insecurely; this is strongly discouraged!");
     }
     if let Security::Tls(_) | Security::Either(_) = security {
-        info!(address, "serving client traffic securely");
+        info!(traffic, address, "serving client traffic securely");
     }
 }
 
@@ -389,7 +394,7 @@ pub fn serve(
             if offer == Offer::Metrics {
                 info!(address, "serving metrics");
             } else {
-                tell_of(&address, &security);
+                tell_of(&address, offer, &security);
             }
             let (dealt, stopped) = (dealt.clone(), stopped.clone());
             tokio::spawn(async move {
@@ -403,6 +408,7 @@ pub fn serve(
             _ = terminate.recv() => (SignalKind::terminate(), "terminated"),
         };
         info!(signal = name, "received signal; shutting down");
+        super::events::closing(config);
         io::Result::Ok(number.as_raw_value())
     });
     stop.send_replace(true);

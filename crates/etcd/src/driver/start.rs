@@ -10,7 +10,7 @@ use super::heartbeats::Heartbeats;
 use super::meter::Meter;
 use super::queue::queue;
 use super::{Clock, Shared, background, core, door::Door, hub, image, join, net, peers, post, readers::Readers, spawn};
-use super::{forward::Forwarder, log::Log, security::Credentials, spans::Collector};
+use super::{events, forward::Forwarder, log::Log, security::Credentials, spans::Collector};
 use crate::config::{Config, Url, gates::Gate};
 use crossbeam_channel::bounded;
 use parking_lot::Mutex;
@@ -61,8 +61,9 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
     let connections = net::connections_allowed()?;
     let credentials = Credentials::open(config)?;
     let connector = &credentials.connector;
-    let listeners = net::bind_all(config, &credentials)?;
     let had_log = crate::config::has_log(config);
+    events::starting(config, had_log);
+    let listeners = net::bind_all(config, &credentials)?;
     let reserved = net::reserve_peers(config)?;
     let (beginning, remotes) = match join::start(config, connector) {
         Ok(start) => (Ok(start.beginning), start.remotes),
@@ -72,6 +73,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
     let collector = Collector::of(config)?;
     super::summary::log(config, had_log);
     let boot = boot_config(config, beginning, clock)?;
+    let booting = Instant::now();
     // Replaying the WAL can need more stack than the main thread has.
     let booted = spawn("boot", move || Member::boot(boot))?.join();
     let (mut member, log, warnings) = booted.map_err(|_| Fatal::new("the boot thread panicked"))??;
@@ -83,13 +85,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
         info!("verification of the state and of its files successful at the start");
     }
     let identity = member.identity();
-    info!(
-        "local-member-id" = format!("{:x}", identity.0),
-        "cluster-id" = format!("{:x}", identity.1),
-        "current-rev" = member.applied().revision(),
-        "local-server-version" = api::version::SERVER,
-        "starting etcd server"
-    );
+    events::booted(config, &member, booting.elapsed());
     let timeout = Duration::from_secs(5) + 2 * Duration::from_millis(config.election_timeout);
     let checker = Checker::new(identity, connector.clone(), timeout)?;
     if config.enabled(Gate::InitialCorruptCheck) && had_log {
@@ -194,6 +190,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
         hand_over_ms: config.election_timeout,
         verify,
     };
+    events::serving(config, identity.0);
     let core = spawn("core", move || core.run(early))?;
 
     let door = |home| Door {
@@ -214,6 +211,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
     core.join().map_err(|_| Fatal::new("the core's thread panicked"))?;
     let sockets = config.listen_peer_urls.iter().filter_map(Url::socket_path);
     sockets.for_each(|path| net::remove_socket(path.as_ref()));
+    events::closed(config);
     Ok(if shared.removed.load(Ordering::Acquire) { End::Removed } else { End::Signal(signal) })
 }
 
@@ -257,7 +255,11 @@ fn boot_config(config: &Config, initial: Result<Beginning, String>, clock: Clock
             seed: u64::from_le_bytes(seed),
             snapshot_count: config.snapshot_count,
             catchup_entries: config.snapshot_catchup_entries,
-            release_entries: server::member::RELEASE_ENTRIES,
+            // etcd also compacts the raft log at every snapshot, so a small --snapshot-count makes followers need one.
+            release_entries: match config.snapshot_count {
+                0 => server::member::RELEASE_ENTRIES,
+                count => count.min(server::member::RELEASE_ENTRIES),
+            },
             release_delay_ms: server::member::RELEASE_DELAY_MS,
             max_snapshots: size(config.max_snapshots),
             max_wals: size(config.max_wals),

@@ -8,6 +8,7 @@
 
 use super::Shared;
 use super::core::die;
+use super::events::SnapshotSave;
 use super::image::{Outgoing, ReadError};
 use super::readers::Readers;
 use api::pb::etcdserverpb as pb;
@@ -99,7 +100,8 @@ pub fn snapshot(
 ) -> Pieces<pb::SnapshotResponse> {
     let steps = opened.map_ok(|(who, image, version)| {
         let (who, digest, started) = (who.long_lived(), Sha256::new(), Instant::now());
-        let reader = SnapshotReader { shared, who, image, version, digest, sent: 0, started };
+        let log = SnapshotSave::start(image.size(), &version);
+        let reader = SnapshotReader { shared, who, image, version, digest, sent: 0, started, log };
         stream::try_unfold((readers, Some(reader)), |(readers, reader)| async move {
             let Some(reader) = reader else { return Ok(None) };
             let (messages, reader) = readers.snapshot_step(move |pace| reader.step(pace)).await?;
@@ -119,6 +121,7 @@ struct SnapshotReader {
     /// Bytes read so far.
     sent: u64,
     started: Instant,
+    log: SnapshotSave,
 }
 
 impl SnapshotReader {
@@ -147,6 +150,7 @@ impl SnapshotReader {
             return Ok((messages, Some(self)));
         }
         messages.push(message(Bytes::copy_from_slice(&self.digest.finalize()), 0));
+        self.log.finish();
         metrics::BACKEND_SNAPSHOT.observe_seconds(self.started.elapsed());
         Ok((messages, None))
     }

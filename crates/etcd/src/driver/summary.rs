@@ -83,7 +83,8 @@ fn checks(note: Note, config: &Config) -> Note {
         Ok(None) | Err(_) => Duration::ZERO,
     };
     let retention = format_duration(retention);
-    note.text("corrupt-check-time-interval", &format_duration(config.corrupt_check_time))
+    note.with("initial-corrupt-check", config.enabled(crate::config::gates::Gate::InitialCorruptCheck))
+        .text("corrupt-check-time-interval", &format_duration(config.corrupt_check_time))
         .text("compact-check-time-interval", &format_nanoseconds(config.compact_hash_check_time))
         .text("auto-compaction-mode", &config.auto_compaction_mode)
         .text("auto-compaction-retention", &retention)

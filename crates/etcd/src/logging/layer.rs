@@ -45,8 +45,9 @@ struct Line {
 }
 
 impl Line {
+    /// Adds a field. etcd separates the words of a field name with hyphens, which a Rust identifier cannot contain.
     fn put(&mut self, field: &Field, value: Value) {
-        self.fields.insert(field.name().to_owned(), value);
+        self.fields.insert(field.name().replace('_', "-"), value);
     }
 }
 
@@ -71,6 +72,10 @@ impl Visit for Line {
     }
 
     fn record_u64(&mut self, field: &Field, value: u64) {
+        self.put(field, value.into());
+    }
+
+    fn record_f64(&mut self, field: &Field, value: f64) {
         self.put(field, value.into());
     }
 

@@ -276,10 +276,15 @@ fn keep_in_sync(given: &Parsed, cluster: &Client) {
     }
     let cluster = cluster.clone();
     tokio::spawn(async move {
+        let mut logged = Vec::new();
         loop {
             tokio::time::sleep(interval).await;
             match cluster.with_timeout(DIAL_TIMEOUT).sync().await {
-                Ok(endpoints) => tracing::debug!(endpoints = endpoints.join(","), "set etcd endpoints by autoSync"),
+                Ok(endpoints) if endpoints != logged => {
+                    tracing::info!(endpoints = endpoints.join(","), "set etcd endpoints by autoSync");
+                    logged = endpoints;
+                }
+                Ok(_) => {}
                 Err(e) => tracing::info!(error = %e, "Auto sync endpoints failed."),
             }
         }

@@ -54,16 +54,19 @@ impl Probe {
                 for check in checks {
                     done.push(check.run(member, of).await);
                 }
-                told(&done, verbose)
+                told(&done, of, verbose)
             }
         }
     }
 }
 
-fn told(done: &[Checked], verbose: bool) -> Response<Body> {
+fn told(done: &[Checked], of: &str, verbose: bool) -> Response<Body> {
     let lines: String = done.iter().map(ToString::to_string).collect();
     match done.iter().all(|checked| checked.outcome.is_ok()) {
-        false => error(StatusCode::SERVICE_UNAVAILABLE, lines),
+        false => {
+            tracing::error!(path = format!("/{of}"), reason = lines, status_code = 503, "Health check error");
+            error(StatusCode::SERVICE_UNAVAILABLE, lines)
+        }
         true if verbose => said(StatusCode::OK, lines + "ok\n"),
         true => said(StatusCode::OK, "ok\n"),
     }
@@ -78,7 +81,9 @@ async fn health<M: Member>(member: &M, exclude: &[String], serializable: bool) -
         Some(reason) => {
             metrics::HEALTH_FAILURES.inc();
             let reason = serde_json::Value::from(reason);
-            error(StatusCode::SERVICE_UNAVAILABLE, format!(r#"{{"health":"false","reason":{reason}}}"#))
+            let output = format!(r#"{{"health":"false","reason":{reason}}}"#);
+            tracing::warn!(output, status_code = 503, "/health error");
+            error(StatusCode::SERVICE_UNAVAILABLE, output)
         }
     }
 }
@@ -88,17 +93,21 @@ async fn unwell<M: Member>(member: &M, exclude: &[String], serializable: bool) -
     let kinds = member.alarms().into_iter().map(|alarm| AlarmType::try_from(alarm.alarm));
     let name = |kind: Result<AlarmType, _>| kind.map_or("UNKNOWN", |kind| kind.as_str_name());
     if let Some(name) = kinds.map(name).find(|name| !exclude.iter().any(|excluded| excluded == name)) {
+        tracing::warn!(alarm = name, "serving /health false due to an alarm");
         return Some(match name {
             "NOSPACE" | "CORRUPT" => format!("ALARM {name}"),
             _ => "ALARM UNKNOWN".to_owned(),
         });
     }
     if !serializable && !*member.leader_known().borrow() {
+        tracing::warn!("serving /health false; no leader");
         return Some("RAFT NO LEADER".to_owned());
     }
     let read = tokio::time::timeout(PATIENCE, read(member, serializable)).await;
     let outcome = read.unwrap_or_else(|_| Err("context deadline exceeded".to_owned()));
-    outcome.err().map(|why| format!("RANGE ERROR:{why}"))
+    let error = outcome.err()?;
+    tracing::warn!(error, "serving /health false; Range fails");
+    Some(format!("RANGE ERROR:{error}"))
 }
 
 /// Reads something as the member itself.

@@ -1,9 +1,10 @@
 //! One peer as everything that talks to it sees it: addresses, whether it is active, counters.
 
-use super::check::hex;
+use super::check::{CLUSTER_ID_MISMATCH, hex};
 use super::metrics::Meter;
 use super::transport::Shared;
 use super::url::{Picker, Url};
+use api::raft::MessageType;
 use parking_lot::Mutex;
 use std::fmt;
 use std::sync::Arc;
@@ -60,11 +61,17 @@ impl Link {
 
     /// The peer takes nothing from this member: it is of another cluster, or its version is too far away.
     pub fn mismatched(&self, error: &str) {
-        let (remote_peer_id, cluster_id) = (hex(self.id), self.shared.cluster.to_str().unwrap_or_default());
-        match self.mismatched.swap(true, Ordering::Relaxed) {
-            false => tracing::warn!(%remote_peer_id, cluster_id, error, "request sent was ignored by remote peer"),
-            true => tracing::debug!(%remote_peer_id, cluster_id, error, "request sent was ignored by remote peer"),
+        if self.mismatched.swap(true, Ordering::Relaxed) {
+            return;
         }
+        let reason = if error == CLUSTER_ID_MISMATCH { error } else { "server version incompatibility" };
+        tracing::warn!(
+            remote_peer_id = hex(self.id),
+            local_member_id = self.shared.local_id(),
+            local_member_cluster_id = hex(self.shared.identity.cluster),
+            error,
+            "request sent was ignored by remote peer due to {reason}"
+        );
     }
 
     /// The peer goes; its gauge must not stay.
@@ -75,11 +82,14 @@ impl Link {
     }
 
     /// A message found no room.
-    pub fn dropped(&self) {
+    pub fn dropped(&self, message_type: MessageType) {
         self.meter.sent_failures.up();
         if !self.dropping.swap(true, Ordering::Relaxed) {
             let active = self.active_since().is_some();
             tracing::warn!(
+                ?message_type,
+                local_member_id = self.shared.local_id(),
+                from = self.shared.local_id(),
                 remote_peer_id = %hex(self.id),
                 remote_peer_active = active,
                 "dropped internal Raft message since sending buffer is full"

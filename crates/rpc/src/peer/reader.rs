@@ -55,11 +55,22 @@ pub(crate) async fn run(link: Arc<Link>, kind: Kind) {
 async fn serve(link: &Link, kind: Kind, body: Incoming) {
     link.activate();
     let remote_peer_id = hex(link.id);
-    let stream_reader_type = kind.name();
-    tracing::info!(stream_reader_type, remote_peer_id, "established TCP streaming connection with remote peer");
+    let (stream_reader_type, local_member_id) = (kind.name(), link.shared.local_id());
+    tracing::info!(
+        stream_reader_type,
+        local_member_id,
+        remote_peer_id,
+        "established TCP streaming connection with remote peer"
+    );
     let outcome = read(link, kind, body).await;
     let error = outcome.as_ref().err().map_or("EOF", String::as_str);
-    tracing::warn!(stream_reader_type, remote_peer_id, error, "lost TCP streaming connection with remote peer");
+    tracing::warn!(
+        stream_reader_type,
+        local_member_id,
+        remote_peer_id,
+        error,
+        "lost TCP streaming connection with remote peer"
+    );
     if let Err(why) = outcome {
         link.deactivate("read", kind.name(), why);
     }

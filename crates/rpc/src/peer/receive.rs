@@ -59,13 +59,13 @@ impl Visit {
         let max = usize::try_from(MESSAGE_MAX).unwrap_or(usize::MAX);
         let body = self.read(body, max).await.map_err(|why| {
             if let Unread::Cut(error) = why {
-                tracing::warn!(error, "failed to read Raft message");
+                tracing::warn!(local_member_id = self.shared.local_id(), error, "failed to read Raft message");
             }
             "error reading raft message"
         })?;
         let len = body.len();
         let message = Message::decode(body).map_err(|e| {
-            tracing::warn!(error = %e, "failed to unmarshal Raft message");
+            tracing::warn!(local_member_id = self.shared.local_id(), error = %e, "failed to unmarshal Raft message");
             "error unmarshalling raft message"
         })?;
         self.shared.meters.of(message.from).received_bytes.add(len);
@@ -80,7 +80,7 @@ impl Visit {
         let outcome = self.shared.local.process(message).await;
         let outcome = outcome.unwrap_or_else(|_| Err(api::Error::Stopped.message().to_owned()));
         outcome.map_err(|error| {
-            tracing::warn!(error, "failed to process Raft message");
+            tracing::warn!(local_member_id = self.shared.local_id(), error, "failed to process Raft message");
             Unprocessed::Failed(error)
         })
     }
@@ -106,7 +106,7 @@ impl Visit {
         let (message, rest) = match head(&mut body).await {
             Ok(head) => head,
             Err(why) => {
-                tracing::warn!(error = why, "failed to decode Raft message");
+                tracing::warn!(local_member_id = self.shared.local_id(), error = why, "failed to decode Raft message");
                 let unknown = self.shared.meters.of(UNKNOWN);
                 unknown.received_failures.up();
                 unknown.snapshot_receive_failures.up();
@@ -144,14 +144,19 @@ impl Visit {
             return Err(error(StatusCode::BAD_REQUEST, "failed to decode raft message (no snapshot)"));
         };
         let _receiving = Receiving::begin(meter);
-        let from = hex(message.from);
+        let (from, local_member_id, started) = (hex(message.from), self.shared.local_id(), Instant::now());
+        let message_bytes = message.encode().len() as u64;
         tracing::info!(
+            local_member_id,
             remote_snapshot_sender_id = from,
             incoming_snapshot_index = index,
+            incoming_snapshot_message_size_bytes = message_bytes,
+            incoming_snapshot_message_size = go::bytes_text(message_bytes),
             "receiving database snapshot"
         );
         let bytes = self.save(&message, rest, body, meter).await.map_err(|why| {
             tracing::warn!(
+                local_member_id,
                 remote_snapshot_sender_id = from,
                 incoming_snapshot_index = index,
                 error = why,
@@ -160,9 +165,12 @@ impl Visit {
             error(StatusCode::INTERNAL_SERVER_ERROR, &format!("failed to save KV snapshot ({why})"))
         })?;
         tracing::info!(
+            local_member_id,
             remote_snapshot_sender_id = from,
             incoming_snapshot_index = index,
             incoming_snapshot_size_bytes = bytes,
+            incoming_snapshot_size = go::bytes_text(bytes),
+            download_took = go::format_duration(started.elapsed()),
             "received and saved database snapshot"
         );
         self.process(message).await.map_err(|why| match why {
@@ -221,18 +229,27 @@ impl Visit {
         let Some(from) = parse_hex(from) else {
             return Ok(error(StatusCode::NOT_FOUND, "invalid from"));
         };
+        let rejected = |message: &str| {
+            tracing::warn!(
+                local_member_id = self.shared.local_id(),
+                remote_peer_id_stream_handler = self.shared.local_id(),
+                remote_peer_id_from = hex(from),
+                cluster_id = hex(self.shared.identity.cluster),
+                "{message}"
+            );
+        };
         if self.shared.local.removed(from) {
-            tracing::warn!(remote_peer_id_from = %hex(from), "rejected stream from remote peer because it was removed");
+            rejected("rejected stream from remote peer because it was removed");
             return Ok(error(StatusCode::GONE, "removed member"));
         }
         let Some(peer) = self.shared.peer(from) else {
             self.remember_caller(from, headers)?;
-            tracing::warn!(remote_peer_id_from = %hex(from), "failed to find remote peer in cluster");
+            rejected("failed to find remote peer in cluster");
             return Ok(error(StatusCode::NOT_FOUND, "error sender not found"));
         };
         let own = hex(self.shared.identity.member);
         if headers.get(RAFT_TO).is_none_or(|to| to.as_bytes() != own.as_bytes()) {
-            tracing::warn!(remote_peer_id_from = %hex(from), "ignored streaming request; ID mismatch");
+            rejected("ignored streaming request; ID mismatch");
             return Ok(error(StatusCode::PRECONDITION_FAILED, "to field mismatch"));
         }
         let stream = Outgoing::attach(peer.link.clone(), kind, peer.writer(kind).clone());

@@ -214,9 +214,38 @@ impl Visit {
     pub(crate) fn check(&self, headers: &HeaderMap) -> Result<Option<Answer>, Cut> {
         match compatible(headers, &self.shared.cluster) {
             Ok(()) => Ok(None),
-            Err(Refusal::Precondition(text)) => Ok(Some(error(StatusCode::PRECONDITION_FAILED, text))),
+            Err(Refusal::Precondition(text)) => {
+                self.log_incompatible(headers, text);
+                Ok(Some(error(StatusCode::PRECONDITION_FAILED, text)))
+            }
             Err(Refusal::NoVersion) => Err(Cut),
         }
+    }
+
+    /// Logs a request from another cluster or from an incompatible version.
+    fn log_incompatible(&self, headers: &HeaderMap, error: &str) {
+        use super::check::{CLUSTER_ID_MISMATCH, MIN_CLUSTER_VERSION, SERVER_VERSION};
+        /// Longest header value that is logged, in bytes. Valid values are IDs and versions.
+        const VALUE_MAX: usize = 64;
+        let header =
+            |name| headers.get(name).and_then(|v| v.to_str().ok()).map_or("", |v| &v[..v.len().min(VALUE_MAX)]);
+        let message = if error == CLUSTER_ID_MISMATCH {
+            "request cluster ID mismatch"
+        } else {
+            "failed version compatibility check"
+        };
+        tracing::warn!(
+            local_member_id = self.shared.local_id(),
+            local_member_cluster_id = format!("{:x}", self.shared.identity.cluster),
+            local_member_server_version = api::version::SERVER,
+            local_member_server_minimum_cluster_version = api::version::MIN_CLUSTER,
+            remote_peer_server_name = header(SERVER_FROM),
+            remote_peer_server_version = header(SERVER_VERSION),
+            remote_peer_server_minimum_cluster_version = header(MIN_CLUSTER_VERSION),
+            remote_peer_cluster_id = header(CLUSTER_ID),
+            error,
+            "{message}"
+        );
     }
 
     /// Check 3: a sender that our log doesn't know yet is answered where it says.

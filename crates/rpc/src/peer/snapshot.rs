@@ -102,20 +102,20 @@ async fn send(sent: Sent, message: Message) {
 async fn exchange(link: &Link, message: &Message, image: &Arc<dyn Image>) -> Result<(), ()> {
     let begin = Instant::now();
     let url = link.picker.pick();
-    let (id, bytes) = (hex(link.id), image.len());
+    let (id, bytes, size) = (hex(link.id), image.len(), go::bytes_text(image.len()));
     let snapshot_index = message.snapshot.as_ref().map_or(0, |s| s.metadata.index);
-    tracing::info!(snapshot_index, remote_peer_id = id, bytes, "sending database snapshot");
+    tracing::info!(snapshot_index, remote_peer_id = id, bytes, size, "sending database snapshot");
     match post(link, &url, message, image).await {
         Ok(sent) => {
             link.activate();
             link.meter.sent_bytes.add(sent);
             link.meter.snapshot_sent.up();
             link.meter.snapshot_send_time.observe(begin.elapsed());
-            tracing::info!(snapshot_index, remote_peer_id = id, bytes, "sent database snapshot");
+            tracing::info!(snapshot_index, remote_peer_id = id, bytes, size, "sent database snapshot");
             Ok(())
         }
         Err(why) => {
-            tracing::warn!(snapshot_index, remote_peer_id = id, bytes, error = %why, "failed to send database snapshot");
+            tracing::warn!(snapshot_index, remote_peer_id = id, bytes, size, error = %why, "failed to send database snapshot");
             failed(link, &url, &why);
             Err(())
         }

@@ -174,8 +174,13 @@ impl Outgoing {
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         link.activate();
         let remote_peer_id = hex(link.id);
-        let stream_writer_type = kind.name();
-        tracing::info!(stream_writer_type, remote_peer_id, "established TCP streaming connection with remote peer");
+        let (stream_writer_type, local_member_id) = (kind.name(), link.shared.local_id());
+        tracing::info!(
+            stream_writer_type,
+            local_member_id,
+            remote_peer_id,
+            "established TCP streaming connection with remote peer"
+        );
         Outgoing { link, kind, writer, generation, queue, encoder, heartbeat }
     }
 
@@ -218,12 +223,22 @@ impl Drop for Outgoing {
             self.link.shared.local.report_unreachable(self.link.id);
         }
         let remote_peer_id = hex(self.link.id);
-        let stream_writer_type = self.kind.name();
+        let (stream_writer_type, local_member_id) = (self.kind.name(), self.link.shared.local_id());
         if lost {
             self.link.deactivate("write", self.kind.name(), "connection closed");
-            tracing::warn!(stream_writer_type, remote_peer_id, "lost TCP streaming connection with remote peer");
+            tracing::warn!(
+                stream_writer_type,
+                local_member_id,
+                remote_peer_id,
+                "lost TCP streaming connection with remote peer"
+            );
         } else {
-            tracing::warn!(stream_writer_type, remote_peer_id, "closed TCP streaming connection with remote peer");
+            tracing::warn!(
+                stream_writer_type,
+                local_member_id,
+                remote_peer_id,
+                "closed TCP streaming connection with remote peer"
+            );
         }
     }
 }

@@ -217,7 +217,7 @@ impl Drop for Remote {
 
 impl Table {
     fn route(&self, message: Message) -> Option<Lost> {
-        let (to, snapshot) = (message.to, message.kind == MessageType::MsgSnap);
+        let (to, kind) = (message.to, message.kind);
         let (link, queued) = match (self.peers.get(&to), self.remotes.get(&to)) {
             (Some(peer), _) => (&peer.link, peer.send(message)),
             (None, Some(remote)) => (&remote.link, remote.pipeline.try_send(message).is_ok()),
@@ -228,13 +228,18 @@ impl Table {
         };
         match queued {
             true => link.queued(),
-            false => link.dropped(),
+            false => link.dropped(kind),
         }
-        (!queued).then_some((to, snapshot))
+        (!queued).then_some((to, kind == MessageType::MsgSnap))
     }
 }
 
 impl Shared {
+    /// Returns this member's ID as log lines show it.
+    pub fn local_id(&self) -> String {
+        hex(self.identity.member)
+    }
+
     pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
         self.runtime.spawn(task).abort_handle()
     }
@@ -256,7 +261,13 @@ impl Shared {
         }
         let mut table = self.table.write();
         if !known(&table) {
-            tracing::info!(remote_peer_id = %hex(id), "added new remote peer");
+            let remote_peer_urls: Vec<String> = urls.iter().map(ToString::to_string).collect();
+            tracing::info!(
+                local_member_id = self.local_id(),
+                remote_peer_id = hex(id),
+                ?remote_peer_urls,
+                "added new remote peer"
+            );
             table.remotes.insert(id, Remote::start(self, id, urls));
         }
     }
@@ -264,8 +275,18 @@ impl Shared {
     /// Whether a message may reach raft (etcdserver `Process`).
     pub fn admit(&self, message: &Message) -> Result<(), &'static str> {
         if self.local.removed(message.from) {
+            tracing::warn!(
+                local_member_id = self.local_id(),
+                removed_member_id = hex(message.from),
+                "rejected Raft message from removed member"
+            );
             Err("cannot process message from removed member")
         } else if message.to != self.identity.member {
+            tracing::warn!(
+                local_member_id = self.local_id(),
+                mismatch_member_id = hex(message.to),
+                "rejected Raft message to mismatch member"
+            );
             Err(MISMATCH_MEMBER)
         } else {
             Ok(())
@@ -373,14 +394,14 @@ impl Transport {
     /// # Errors
     /// A URL is none, or there is none; nothing changed.
     pub fn add_peer(&self, id: u64, urls: &[String]) -> Result<(), String> {
-        let urls = Url::parse_list(urls.iter().map(String::as_str))?;
+        let parsed = Url::parse_list(urls.iter().map(String::as_str))?;
         let mut table = self.shared.table.write();
         if table.stopped || table.peers.contains_key(&id) {
             return Ok(());
         }
         table.remotes.remove(&id);
-        table.peers.insert(id, Arc::new(Peer::start(&self.shared, id, urls)));
-        tracing::info!(remote_peer_id = %hex(id), "added remote peer");
+        table.peers.insert(id, Arc::new(Peer::start(&self.shared, id, parsed)));
+        tracing::info!(local_member_id = self.shared.local_id(), remote_peer_id = hex(id), remote_peer_urls = ?urls, "added remote peer");
         Ok(())
     }
 
@@ -398,10 +419,15 @@ impl Transport {
     /// # Errors
     /// A URL is none, or there is none; nothing changed.
     pub fn update_peer(&self, id: u64, urls: &[String]) -> Result<(), String> {
-        let urls = Url::parse_list(urls.iter().map(String::as_str))?;
+        let parsed = Url::parse_list(urls.iter().map(String::as_str))?;
         if let Some(peer) = self.shared.peer(id) {
-            peer.link.picker.update(urls);
-            tracing::info!(updated_remote_peer_id = %hex(id), "updated remote peer");
+            peer.link.picker.update(parsed);
+            tracing::info!(
+                local_member_id = self.shared.local_id(),
+                updated_remote_peer_id = hex(id),
+                updated_remote_peer_urls = ?urls,
+                "updated remote peer"
+            );
         }
         Ok(())
     }
@@ -409,9 +435,10 @@ impl Transport {
     /// Ends everything with a peer.
     pub fn remove_peer(&self, id: u64) {
         let removed = self.shared.table.write().peers.remove(&id);
+        let (local_member_id, removed_remote_peer_id) = (self.shared.local_id(), hex(id));
         match removed {
-            Some(_) => tracing::info!(removed_remote_peer_id = %hex(id), "removed remote peer"),
-            None => tracing::warn!(removed_remote_peer_id = %hex(id), "skipped removing already removed peer"),
+            Some(_) => tracing::info!(local_member_id, removed_remote_peer_id, "removed remote peer"),
+            None => tracing::warn!(local_member_id, removed_remote_peer_id, "skipped removing already removed peer"),
         }
     }
 

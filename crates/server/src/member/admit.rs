@@ -68,6 +68,7 @@ impl<T> Member<T> {
             Request::Alarm(r) => self.propose(ticket, who, |q| q.alarm = Some(r)),
             Request::Status(_) => self.status(ticket),
             Request::Defragment(_) => {
+                tracing::info!("starting defragment");
                 self.checkpointing.defragments.push(ticket);
                 Ok(())
             }
@@ -166,6 +167,7 @@ impl<T> Member<T> {
 
     /// The quota is exhausted: the alarm is raised first, then the client is told.
     pub(super) fn refuse_for_space(&mut self, ticket: T) {
+        self.log_quota_exceeded();
         let alarm = self.nospace_alarm();
         self.propose_as(Waiter::NoSpace(ticket), |q| q.alarm = Some(alarm));
     }

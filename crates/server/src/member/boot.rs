@@ -5,6 +5,7 @@
 //! the bucket `members` already holds what they did.
 
 use super::checkpoint::Checkpointing;
+use super::events::{self, BackendSize, hex, size_text};
 use super::{Config, Member, compaction, force, install, leases, membership, peers, roll, versions};
 use crate::autocompact::AutoCompactor;
 use crate::{Fatal, IdGenerator, Layout, LogTask, LogWriter};
@@ -16,7 +17,7 @@ use disk::SharedDisk;
 use prost::Message as _;
 use raft::{MemoryStorage, RawNode};
 use std::collections::VecDeque;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use store::Store;
 use store::lessor::Lessor;
 use wal::snap::Snapshotter;
@@ -78,10 +79,17 @@ impl<T> Member<T> {
             initial(&boot)?;
         }
         let warnings = layout.prepare(&boot.disk)?;
-        let opened = match known? {
-            true => open_existing(&boot, &layout)?,
-            false => create_new(&boot, &layout)?,
-        };
+        let existing = known?;
+        let opened = if existing { open_existing(&boot, &layout)? } else { create_new(&boot, &layout)? };
+        let (member_id, cluster) = identity(&opened.replay.metadata)?;
+        let (local_member_id, cluster_id) = (hex(member_id), hex(cluster));
+        if existing {
+            events::recovered(&opened.store, member_id, cluster);
+            let commit_index = opened.replay.hard_state.commit;
+            tracing::info!(cluster_id, local_member_id, commit_index, "restarting local member");
+        } else {
+            tracing::info!(local_member_id, cluster_id, "starting local member");
+        }
         let (member, log) = assemble(boot, &layout, opened)?;
         Ok((member, log, warnings))
     }
@@ -191,6 +199,15 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     let mut store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
     let (opening, mut replay) = Opening::open(boot.disk.clone(), &layout.wal, &snapshot)?;
     let lacks_image = lacks_image(boot, layout, &snapshot, &store)?;
+    let last = replay.entries.last().map_or(snapshot.index, |entry| entry.index);
+    if boot.force_new_cluster.is_some() && store.consistent_index() > last {
+        // `check_indexes` refuses this with the remedy; Go etcd logs this line first.
+        tracing::error!(
+            adjusted_commit_index = store.consistent_index(),
+            last_wal_entry_index = last,
+            "adjusted commit index is ahead of the last WAL entry"
+        );
+    }
     if !lacks_image {
         check_indexes(layout, &snapshot, &store, &replay)?;
         roll::settle_members(&mut store, &snapshot, &replay)?;
@@ -207,9 +224,9 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
         begin_again(boot, &mut wal, &mut replay)?;
     }
     if let Some(peer_urls) = &boot.force_new_cluster {
-        let (own, _) = identity(&replay.metadata)?;
+        let (own, cluster) = identity(&replay.metadata)?;
         let (conf, index, removed) = (store.conf_state(), store.consistent_index(), store.is_removed(own));
-        force::new_cluster(&mut wal, &mut replay, &force::Known { own, peer_urls, conf, index, removed })?;
+        force::new_cluster(&mut wal, &mut replay, &force::Known { own, cluster, peer_urls, conf, index, removed })?;
     }
     Ok(Opened { wal, replay, store, snapshot, snapshotter })
 }
@@ -309,32 +326,33 @@ fn check_torn(boot: &BootConfig, store: &Store, opening: &Opening, replay: &Repl
 }
 
 /// etcd `maybeDefragBackend`. What can't be done for want of room is left for later.
-fn defragment(store: &mut Store, least: u64) -> Result<(), Fatal> {
+fn defragment(store: &mut Store, path: &Path, least: u64) -> Result<(), Fatal> {
     let (size, in_use) = (store.size(), store.size_in_use());
     if size.abs_diff(in_use) < least {
         tracing::info!(
-            "current-db-size-bytes" = size,
-            "current-db-size-in-use-bytes" = in_use,
-            "bootstrap-defrag-threshold-bytes" = least,
+            current_db_size_bytes = size,
+            current_db_size = size_text(size),
+            current_db_size_in_use_bytes = in_use,
+            current_db_size_in_use = size_text(in_use),
+            bootstrap_defrag_threshold_bytes = least,
+            bootstrap_defrag_threshold = go::bytes_text(least),
             "Skipping defragmentation"
         );
         return Ok(());
     }
+    let before = BackendSize::of(store);
+    events::defragmenting(path, before);
     let mut work = store.defragment();
     match work.run(&|_| ()) {
         Ok(()) => {}
         Err(store::Error::Refused(e)) => {
-            tracing::warn!(error = %e, "the database can't be defragmented before the start; it is served as it is");
+            tracing::warn!(error = %e, "failed to defragment");
             return Ok(());
         }
         Err(e) => return Err(e.into()),
     }
     store.defragmented(work)?;
-    tracing::info!(
-        "current-db-size-bytes" = store.size(),
-        "current-db-size-bytes-diff" = store.size() - size,
-        "finished defragmenting directory"
-    );
+    events::defragmented(path, before, BackendSize::of(store), None);
     Ok(())
 }
 
@@ -342,10 +360,14 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
     let Opened { wal, replay, mut store, snapshot, snapshotter } = opened;
     let (member_id, cluster_id) = identity(&replay.metadata)?;
     if let Some(least) = boot.member.choices.defragment_from {
-        defragment(&mut store, least)?;
+        defragment(&mut store, &layout.db, least)?;
     }
     store.set_identity(cluster_id, member_id);
     let (applied, _) = store.publish();
+    tracing::info!(current_rev = applied.revision(), "kvstore restored");
+    for alarm in applied.alarms() {
+        tracing::warn!(alarm = alarm.alarm().as_str_name(), from = hex(alarm.member_id), "alarm is still active");
+    }
 
     let mut storage = MemoryStorage::new();
     storage.restore(
@@ -376,8 +398,7 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
         max_size_per_msg: 1 << 20,
         seed: config.seed,
         pre_vote: config.pre_vote,
-        // What it says at lower levels comes with every write.
-        log_level: Some(raft::LogLevel::Warn),
+        log_level: Some(raft::LogLevel::Info),
         ..raft::Config::default()
     };
     let raft = RawNode::new(raft_config, storage).map_err(|e| Fatal::new(format!("consensus: {e}")))?;
@@ -431,6 +452,7 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
         log_lost: None,
         next_invalid_entry_warning_ms: 0,
         tally: Default::default(),
+        events: Default::default(),
         out: Vec::new(),
         config,
         store,

@@ -15,7 +15,7 @@ use wal::snap::Snapshotter;
 /// How much more memory than [`super::Config::checkpoint_bytes`] changes may take when they are mostly deletions.
 const DELETIONS_WEIGH_LESS: usize = 4;
 /// Segments and `.snap` files beyond their maximum are deleted this often (etcd `purgeFileInterval`).
-const PURGE_INTERVAL_MS: u64 = 30_000;
+pub const PURGE_INTERVAL_MS: u64 = 30_000;
 /// Pages that a checkpoint writes beside what changed (branches, metas, a `.snap`), bytes.
 const CHECKPOINT_MARGIN: u64 = 1 << 20;
 
@@ -202,7 +202,7 @@ impl CheckpointJob {
         if let Some(Purge { max, applied, recorded }) = purge
             && let Err(e) = snapshotter.purge(max, applied, recorded)
         {
-            tracing::warn!(error = %e, "old snapshot files can't be deleted");
+            tracing::warn!(error = %e, "failed to purge snap file");
         }
         let snapshot = snapshot.filter(|_| saved).map(|s| s.metadata);
         Ok(CheckpointDone {
@@ -249,7 +249,8 @@ impl<T> Member<T> {
                 let purge = Some(self.purge());
                 self.start_job(|snapshotter| CheckpointJob { purge, ..CheckpointJob::nothing(snapshotter) });
             }
-            let text = "the disk has no room for what the database file lacks; free some space";
+            let path = self.files.layout.db.display();
+            let text = format!("the disk has no room for what the database file {path} lacks; free some space");
             return self.refuse_for_want_of_room(&api::Error::Other(text.into()));
         }
         let index = self.applied.index();
@@ -262,6 +263,12 @@ impl<T> Member<T> {
             true => None,
             false => Some(self.store.defragment()),
         };
+        if defragment.is_some() {
+            self.log_defragment_started();
+        }
+        if snapshot_due {
+            self.log_snapshot_triggered();
+        }
         let snapshot = snapshot_due.then(|| self.raft_snapshot());
         let envelope = self.snapshots.are_wanted().then(|| self.raft_snapshot());
         self.snapshots.frozen(envelope);
@@ -313,7 +320,7 @@ impl<T> Member<T> {
             if !self.log_room || !self.log_next {
                 self.log_tasks.push(LogTask::KeepHouse);
             }
-            self.out.push(Output::Note(format!("saved snapshot at index {index}")));
+            tracing::info!(snapshot_index = index, "saved snapshot to disk");
         }
     }
 
@@ -378,6 +385,9 @@ impl<T> Member<T> {
         }
         if let Some(defragment) = done.defragment {
             self.store.defragmented(defragment)?;
+            if done.defragmented.is_ok() {
+                self.log_defragment_finished();
+            }
         }
         if let Some(snapshot) = done.snapshot {
             self.record_snapshot(snapshot);
@@ -393,6 +403,10 @@ impl<T> Member<T> {
         self.out.extend(snapshots.into_iter().map(|ticket| Output::Snapshot { ticket }));
         for ticket in defragments {
             let outcome = done.defragmented.clone();
+            match &outcome {
+                Ok(()) => tracing::info!("finished defragment"),
+                Err(error) => tracing::warn!(%error, "failed to defragment"),
+            }
             self.reply(ticket, outcome.map(|()| Response::Defragment(pb::DefragmentResponse::default())));
         }
         match done.installed {
@@ -405,7 +419,7 @@ impl<T> Member<T> {
 
     /// The disk was full: all is as if the checkpoint had not begun, but for those that people wait for.
     fn thaw(&mut self, checkpoint: store::Checkpoint, e: &api::Error) {
-        tracing::warn!(error = %e, "the page store could not be brought up to date: changes stay in the log and in memory");
+        tracing::warn!(path = %self.files.layout.db.display(), error = %e, "failed to commit the backend; changes remain in the WAL and in memory");
         self.store.thaw(checkpoint);
         self.snapshots.thawed();
         self.snapshots.follow_leadership(self.leads);
@@ -421,6 +435,9 @@ impl<T> Member<T> {
     /// Who wants an image or a defragmentation is told why there is none now.
     fn refuse_for_want_of_room(&mut self, e: &api::Error) {
         let c = &mut self.checkpointing;
+        if !c.defragments.is_empty() {
+            tracing::warn!(error = %e, "failed to defragment");
+        }
         let waiting: Vec<T> = c.snapshots.drain(..).chain(c.defragments.drain(..)).collect();
         waiting.into_iter().for_each(|ticket| self.reply(ticket, Err(e.clone())));
     }
@@ -441,7 +458,8 @@ impl<T> Member<T> {
         self.apply_whole()?;
         if !self.has_room_for_checkpoint() {
             tracing::warn!(
-                "the disk is full: the page store is left as the last checkpoint made it, the log has the rest"
+                path = %self.files.layout.db.display(),
+                "disk is full; skipped the final backend commit, the next start replays the WAL"
             );
             return Ok(());
         }

@@ -20,6 +20,7 @@ use wal::{Replay, Wal};
 /// What the log is read against.
 pub(super) struct Known<'a> {
     pub own: u64,
+    pub cluster: u64,
     /// Of the local member, in case the log does not know it.
     pub peer_urls: &'a [String],
     /// Configuration at `index`.
@@ -43,6 +44,7 @@ pub(super) fn new_cluster(wal: &mut Wal, replay: &mut Replay, known: &Known<'_>)
         replay.entries.iter().take_while(|entry| entry.index <= state.commit && entry.index < first_added).count();
     tracing::info!(
         "local-member-id" = format!("{:x}", known.own),
+        cluster_id = format!("{:x}", known.cluster),
         "wal-commit-index" = replay.hard_state.commit,
         "commit-index" = state.commit,
         "number-of-discarded-entries" = replay.entries.len() - kept,
@@ -131,7 +133,7 @@ mod tests {
 
     /// Commit index, and the changes as `index kind id`.
     fn planned(replay: &Replay, conf: &ConfState, index: u64) -> (u64, Vec<String>) {
-        let known = Known { own: 1, peer_urls: &[], conf, index, removed: false };
+        let known = Known { own: 1, cluster: 1, peer_urls: &[], conf, index, removed: false };
         let (state, added) = plan(replay, &known).unwrap();
         assert_eq!((state.term, state.vote), (3, 2));
         let shown = |entry: &Entry| {
@@ -196,7 +198,7 @@ mod tests {
     fn a_member_that_was_removed_stays_so() {
         let log = replay(1, &[Some((ConfChangeKind::RemoveNode, 1))]);
         let conf = conf(&[1, 2], &[]);
-        let known = Known { own: 1, peer_urls: &[], conf: &conf, index: 0, removed: false };
+        let known = Known { own: 1, cluster: 1, peer_urls: &[], conf: &conf, index: 0, removed: false };
         assert!(plan(&log, &known).unwrap_err().to_string().contains("was removed"));
         let log = replay(0, &[]);
         assert!(plan(&log, &Known { removed: true, ..known }).is_err());

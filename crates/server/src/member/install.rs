@@ -197,7 +197,7 @@ impl<T> Member<T> {
     pub(super) fn drop_unwanted_image(&self, index: u64) {
         let is_wanted = self.applied.index() < index && self.raft.basic_status().hard_state.commit >= index;
         if !is_wanted && let Err(e) = self.files.disk.remove_file(&self.files.image(index)) {
-            tracing::warn!(index, error = %e, "a database that is not wanted can't be deleted");
+            tracing::warn!(path = %self.files.image(index).display(), error = %e, "failed to remove orphaned .snap.db file");
         }
     }
 
@@ -258,6 +258,7 @@ impl<T> Member<T> {
 
     /// Has a leader's database put in the place of ours. Not while another job runs: it may write to the present one.
     pub(super) fn start_install(&mut self, metadata: SnapshotMetadata) {
+        self.log_incoming_snapshot(&metadata, "applying snapshot");
         let files = self.files.clone();
         self.start_job(|snapshotter| CheckpointJob::install(Install { files, metadata }, snapshotter));
     }
@@ -277,6 +278,7 @@ impl<T> Member<T> {
     }
 
     fn follow_installed(&mut self, metadata: &SnapshotMetadata) {
+        self.log_incoming_snapshot(metadata, "applied snapshot");
         let (applied, _) = self.store.publish();
         if applied.auth().may_hide_revocation(self.applied.auth()) {
             self.out.push(Output::Tokens(TokenChange::AllDropped));
@@ -290,10 +292,5 @@ impl<T> Member<T> {
         (self.checkpointing.snapshot_index, self.checkpointing.recorded) = (metadata.index, metadata.index);
         self.checkpointing.since_ms = self.now_ms;
         self.members_changed();
-        tracing::info!(
-            "incoming-leader-snapshot-index" = metadata.index,
-            "incoming-leader-snapshot-term" = metadata.term,
-            "applied snapshot"
-        );
     }
 }

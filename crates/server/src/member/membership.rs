@@ -3,6 +3,7 @@
 //! What is checked here protects the quorum before anything is proposed, as `--strict-reconfig-check` asks for; what
 //! members *are* is checked when the change is applied, by all members alike.
 
+use super::events::{duration_text, hex};
 use super::{Member, Output, request_timeout_ms};
 use crate::{Request, Response, Who};
 use api::identity::member_id;
@@ -14,7 +15,7 @@ use std::collections::BTreeMap;
 /// A peer counts as connected when it has been so for this long (etcd `HealthInterval`).
 const HEALTHY_MS: u64 = 5000;
 /// A learner is ready when it has this part of the leader's log, in percent (etcd `readyPercentThreshold`).
-const READY_PERCENT: u64 = 90;
+pub(super) const READY_PERCENT: u64 = 90;
 /// Membership calls have no deadline of the server's own in etcd. A change that raft dropped would be waited for without
 /// end; after so long its caller is told.
 const CHANGE_WAIT_MS: u64 = 60_000;
@@ -24,6 +25,8 @@ const CHANGE_WAIT_MS: u64 = 60_000;
 pub struct Changing<T> {
     ticket: T,
     what: Change,
+    /// Kind of the conf change and ID of the member that it concerns.
+    subject: (ConfChangeKind, u64),
     deadline_ms: u64,
 }
 
@@ -113,7 +116,10 @@ impl<T> Member<T> {
         };
         match outcome {
             Ok((what, change)) => self.propose_change(ticket, what, change),
-            Err(e) => Err((ticket, e)),
+            Err(e) => {
+                self.log_rejected_change(&request, &e);
+                Err((ticket, e))
+            }
         }
     }
 
@@ -123,7 +129,9 @@ impl<T> Member<T> {
         }
         change.id = self.ids.draw();
         let deadline_ms = self.now_ms + CHANGE_WAIT_MS;
-        self.membership.waiting.insert(change.id, Changing { ticket, what, deadline_ms });
+        self.membership
+            .waiting
+            .insert(change.id, Changing { ticket, what, subject: (change.kind, change.node_id), deadline_ms });
         self.submit_change(change);
         Ok(())
     }
@@ -190,12 +198,12 @@ impl<T> Member<T> {
         Ok((Change::Promote, change(ConfChangeKind::AddNode, id, store::promotion_json(id))))
     }
 
-    fn voters(&self) -> Vec<pb::Member> {
+    pub(super) fn voters(&self) -> Vec<pb::Member> {
         self.applied.members().into_iter().filter(|m| !m.is_learner).collect()
     }
 
     /// Voters that this member has been connected to for a while, itself included.
-    fn healthy(&self, voters: &[pb::Member]) -> usize {
+    pub(super) fn healthy(&self, voters: &[pb::Member]) -> usize {
         self.connected(voters, self.now_ms.saturating_sub(HEALTHY_MS))
     }
 
@@ -258,7 +266,15 @@ impl<T> Member<T> {
 
     /// A change was applied, or found to be against the rules.
     pub(super) fn settle_conf_change(&mut self, id: u64, outcome: Result<(), api::Error>) {
-        let Some(Changing { ticket, what, .. }) = self.membership.waiting.remove(&id) else { return };
+        let Some(Changing { ticket, what, subject, .. }) = self.membership.waiting.remove(&id) else { return };
+        if outcome.is_ok() {
+            tracing::info!(
+                local_member_id = hex(self.member_id),
+                raft_conf_change = format!("ConfChange{:?}", subject.0),
+                raft_conf_change_node_id = hex(subject.1),
+                "applied a configuration change through raft"
+            );
+        }
         match &outcome {
             _ if !matches!(what, Change::Promote) || self.leads.is_none() => {}
             Ok(()) => self.tally.promoted += 1,
@@ -302,6 +318,12 @@ impl<T> Member<T> {
         if !self.voters().iter().any(|m| m.id == target) {
             return Err((ticket, api::Error::BadLeaderTransferee));
         }
+        tracing::info!(
+            local_member_id = hex(self.member_id),
+            current_leader_member_id = hex(self.member_id),
+            transferee_member_id = hex(target),
+            "leadership transfer starting"
+        );
         if target != self.member_id {
             self.raft.transfer_leader(target);
         }
@@ -316,11 +338,22 @@ impl<T> Member<T> {
         let (leader, now_ms) = (self.raft.leader(), self.now_ms);
         let over = |moving: &mut Moving<T>| moving.target == leader || moving.deadline_ms <= now_ms;
         let settled: Vec<_> = self.membership.moving.extract_if(.., over).collect();
-        for Moving { ticket, target, .. } in settled {
+        for Moving { ticket, target, deadline_ms } in settled {
             let result = match target == leader {
                 true => Ok(Response::MoveLeader(pb::MoveLeaderResponse::default())),
                 false => Err(api::Error::Other("etcdserver: request timed out, leader transfer took too long".into())),
             };
+            let local_member_id = hex(self.member_id);
+            match &result {
+                Ok(_) => tracing::info!(
+                    local_member_id,
+                    old_leader_member_id = local_member_id,
+                    new_leader_member_id = hex(target),
+                    took = duration_text(now_ms + request_timeout_ms(&self.config) - deadline_ms),
+                    "leadership transfer finished"
+                ),
+                Err(error) => tracing::warn!(local_member_id, %error, "leadership transfer failed"),
+            }
             self.reply(ticket, result);
         }
     }

@@ -12,6 +12,7 @@ mod admit;
 mod boot;
 mod checkpoint;
 mod compaction;
+mod events;
 mod figures;
 mod force;
 mod held;
@@ -28,7 +29,7 @@ mod versions;
 
 pub use admit::APPLY_GAP_MAX;
 pub use boot::{Beginning, BootConfig, Founder};
-pub use checkpoint::{CheckpointDone, CheckpointJob, JobKind};
+pub use checkpoint::{CheckpointDone, CheckpointJob, JobKind, PURGE_INTERVAL_MS};
 pub use figures::{Figures, Tally};
 pub use install::{RELEASE_DELAY_MS, RELEASE_ENTRIES, image_name};
 pub use pending::Outcome;
@@ -157,6 +158,8 @@ pub enum Output<T> {
     Removed,
     /// Something an operator should read.
     Note(String),
+    /// A log line of the consensus module.
+    RaftLog(raft::LogLine),
 }
 
 /// A call without a server-side deadline of its own ends after this: 5 s and two election timeouts.
@@ -243,6 +246,7 @@ pub struct Member<T> {
     /// The earliest time at which an invalid entry from a peer is logged again, in milliseconds.
     next_invalid_entry_warning_ms: u64,
     tally: Tally,
+    events: events::EventLog,
     out: Vec<Output<T>>,
 }
 
@@ -288,6 +292,7 @@ impl<T> Member<T> {
             self.tick_checkpoint();
             self.tick_log_release();
             self.tick_autocompaction();
+            self.tick_events();
             if !self.log_room {
                 self.log_tasks.push(LogTask::LookForRoom);
             }
@@ -391,6 +396,9 @@ impl<T> Member<T> {
         if let Waiter::Internal(Internal::Revoke(_)) = waiter {
             self.leases.revoke_done();
         }
+        if let Waiter::Internal(Internal::Compaction(revision)) = waiter {
+            self.log_auto_compaction_ended(revision, Some(&e));
+        }
         // What this client asked for may have been done; the alarm was not raised, and will be by the next who hears this.
         let e = if let Waiter::NoSpace(_) = waiter { api::Error::NoSpace } else { e };
         if let Some(ticket) = waiter.ticket() {
@@ -413,6 +421,12 @@ impl<T> Member<T> {
             late.extend(queue.extract_if(.., |r| r.deadline_ms <= now));
         }
         self.tally.reads_failed += late.len() as u64;
+        if !late.is_empty() {
+            tracing::warn!(
+                timeout = events::duration_text(request_timeout_ms(&self.config)),
+                "timed out waiting for read index response (local node might have slow network)"
+            );
+        }
         for reading in late {
             self.reply(reading.ticket, Err(api::Error::Timeout));
         }

@@ -7,7 +7,6 @@ use super::{Member, Output};
 use crate::log_writer;
 use api::raft::{Entry, EntryKind, Message, MessageType};
 use api::wire;
-use raft::Role;
 use store::validate;
 
 /// When this member last knew a leader.
@@ -15,8 +14,7 @@ use store::validate;
 pub struct Leadership {
     /// Since when it knows none; the driver's clock, ms.
     lost_ms: Option<u64>,
-    /// What the log was told: term and role, and the leader; 0: none.
-    role: (u64, Role),
+    /// The leader that was logged last; 0 for none.
     told: u64,
     /// The last leader that was known, and since when.
     last: u64,
@@ -244,21 +242,11 @@ impl<T> Member<T> {
         self.leadership.hopeless && self.raft.leader() == 0
     }
 
-    /// What this member is, and who leads, in etcd's words (raft `raft.go`, `becomeFollower` and the like; `node.go`, `run`).
+    /// Logs elections: the lines of the consensus module, then leader changes as etcd-io/raft's `node.go` words them.
     pub(super) fn tell_elections(&mut self) {
-        self.out.extend(self.raft.take_logs().into_iter().map(|line| Output::Note(line.text)));
+        self.log_raft();
         let status = self.raft.basic_status();
-        let (own, term, role) = (self.member_id, status.hard_state.term, status.role);
-        if self.leadership.role != (term, role) {
-            let what = match role {
-                Role::Follower => "follower",
-                Role::PreCandidate => "pre-candidate",
-                Role::Candidate => "candidate",
-                Role::Leader => "leader",
-            };
-            self.out.push(Output::Note(format!("{own:x} became {what} at term {term}")));
-            self.leadership.role = (term, role);
-        }
+        let (own, term) = (self.member_id, status.hard_state.term);
         let (leader, before) = (status.leader, self.leadership.told);
         if leader == before {
             return;
@@ -268,7 +256,8 @@ impl<T> Member<T> {
             (_, 0) => format!("lost leader {before:x}"),
             _ => format!("changed leader from {before:x} to {leader:x}"),
         };
-        self.out.push(Output::Note(format!("raft.node: {own:x} {what} at term {term}")));
+        let text = format!("raft.node: {own:x} {what} at term {term}");
+        self.out.push(Output::RaftLog(raft::LogLine { level: raft::LogLevel::Info, text }));
         self.leadership.told = leader;
     }
 

@@ -1,8 +1,9 @@
 //! What follows from an applied entry: the waiter's answer, and the effects on the member's other rooms.
 
-use super::{Internal, Member, Output, Waiter};
+use super::{Internal, Member, Output, Waiter, events};
 use crate::{Fatal, Response, TokenChange};
 use api::pb::etcdserverpb as pb;
+use api::version::Version;
 use store::{Effect, Reply};
 
 impl<T> Member<T> {
@@ -33,6 +34,7 @@ impl<T> Member<T> {
             Some(ticket) => self.refuse_for_space(ticket),
             None if self.raft.leader() == 0 => {}
             None => {
+                self.log_quota_exceeded();
                 let alarm = self.nospace_alarm();
                 self.propose_internal(Internal::Alarm, |q| q.alarm = Some(alarm));
             }
@@ -93,14 +95,27 @@ impl<T> Member<T> {
     fn settle_internal(&mut self, what: Internal, reply: &Result<Reply, api::Error>) {
         match what {
             Internal::Publish => self.published(),
-            Internal::Revoke(_) => self.leases.revoke_done(),
+            Internal::Revoke(lease) => {
+                if let Err(error) = reply {
+                    tracing::warn!(lease_id = format!("{lease:016x}"), %error, "failed to revoke lease");
+                }
+                self.leases.revoke_done();
+            }
             Internal::Compaction(revision) => {
                 let done = matches!(reply, Ok(_) | Err(api::Error::Compacted));
                 if let (true, Some(compactor)) = (done, &mut self.compactor) {
                     compactor.compacted(revision, self.now_ms);
                 }
+                self.log_auto_compaction_ended(revision, reply.as_ref().err().filter(|_| !done));
             }
-            Internal::ClusterVersion | Internal::Checkpoint | Internal::Alarm => {}
+            Internal::ClusterVersion => {
+                if let (Ok(Reply::ClusterVersion), Some(version)) =
+                    (reply, self.store.cluster_version().and_then(Version::parse))
+                {
+                    tracing::info!(cluster_version = events::minor_text(version), "cluster version is updated");
+                }
+            }
+            Internal::Checkpoint | Internal::Alarm => {}
         }
     }
 
@@ -140,6 +155,7 @@ impl<T> Member<T> {
         let revision = self.applied.revision();
         let Some(compactor) = &mut self.compactor else { return };
         if let Some(target) = compactor.poll(self.now_ms, revision, self.leads.is_some()) {
+            self.log_auto_compaction_started(target);
             let request = pb::CompactionRequest { revision: target, physical: false };
             self.propose_internal(Internal::Compaction(target), |q| q.compaction = Some(request));
         }

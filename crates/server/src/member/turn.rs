@@ -146,7 +146,6 @@ impl<T> Member<T> {
         if !failpoint::mutant!("databaseWaitsForCheckpoint") || done.received.is_none() && self.logged.is_empty() {
             self.checkpoint_logged(done.all_synced, done.recorded);
         }
-        self.out.extend(done.notes.drain(..).map(Output::Note));
         if done.received.is_some() || !self.logged.is_empty() {
             let at_once =
                 |promise: &mut Message| promise.to != self.member_id || failpoint::mutant!("databaseNotWaitedFor");
@@ -194,6 +193,13 @@ impl<T> Member<T> {
         }
         self.tally.slow_reads += u64::from(again);
         let context = self.ids.draw();
+        if let Some(last) = self.reads_asked.back().filter(|_| again) {
+            tracing::warn!(
+                sent_request_id = last.context,
+                retry_timeout = super::events::duration_text(READ_INDEX_RETRY_MS),
+                "waiting for ReadIndex response took too long, retrying"
+            );
+        }
         self.raft.read_index(Bytes::copy_from_slice(&context.to_be_bytes()));
         let reads = std::mem::take(&mut self.reads_waiting);
         self.reads_asked.push_back(Asked { context, asked_ms: self.now_ms, reads });

@@ -1,5 +1,6 @@
 //! Attributes, cluster version, storage version and downgrade (reference/semantics.md 10.12, 11.7, 11.10).
 
+use super::events::minor_text;
 use super::{Internal, Member, Output, request_timeout_ms};
 use crate::{Request, Response, Who};
 use api::pb::etcdserverpb::downgrade_request::DowngradeAction;
@@ -70,6 +71,7 @@ impl<T> Member<T> {
     pub(super) fn published(&mut self) {
         if !self.versions.published {
             self.versions.published = true;
+            self.log_published();
             self.out.push(Output::Serving);
         }
     }
@@ -93,7 +95,7 @@ impl<T> Member<T> {
     fn end_downgrade(&mut self, versions: &[Version]) {
         let Some(target) = self.lowered() else { return };
         if !versions.is_empty() && versions.iter().all(|version| *version == target) {
-            self.out.push(Output::Note(format!("the cluster has been downgraded to {target}")));
+            tracing::info!(cluster_version = %target, "the cluster has been downgraded");
             let request = membershippb::DowngradeInfoSetRequest { enabled: false, ver: String::new() };
             self.propose_internal(Internal::ClusterVersion, |q| q.downgrade_info_set = Some(request));
         }
@@ -118,6 +120,13 @@ impl<T> Member<T> {
             (Some(_), None, _) => None,
         };
         if let Some(target) = target {
+            match current.map(minor_text) {
+                Some(from) => tracing::info!(from, to = minor_text(target), "updating cluster version using v3 API"),
+                None => tracing::info!(
+                    cluster_version = minor_text(target),
+                    "setting up initial cluster version using v3 API"
+                ),
+            }
             let request = membershippb::ClusterVersionSetRequest { ver: target.to_string() };
             self.propose_internal(Internal::ClusterVersion, |q| q.cluster_version_set = Some(request));
         }
@@ -150,17 +159,17 @@ impl<T> Member<T> {
             return false;
         }
         self.store.set_storage_version(target.as_deref());
+        self.log_storage_version(cluster.min(own_version()));
         true
     }
 
     fn note_schema_held(&mut self, cluster: Version, needed: Version) {
         if self.now_ms >= self.versions.note_ms {
             self.versions.note_ms = self.now_ms + VERSION_INTERVAL_MS;
-            let text = format!(
-                "failed to update storage version to {cluster}: cannot downgrade storage, WAL contains newer entries \
-                 (of {needed}); the next snapshot puts them behind"
+            let error = format!(
+                "cannot downgrade storage, WAL contains newer entries (of {needed}); retrying after the next snapshot"
             );
-            self.out.push(Output::Note(text));
+            tracing::error!(cluster_version = %cluster, error, "failed to update storage version");
         }
     }
 
@@ -178,13 +187,14 @@ impl<T> Member<T> {
 
     pub(super) fn cluster_version_changed(&mut self, from: Option<&str>, to: &str) {
         if let Some(cluster) = Version::parse(to) {
+            self.log_cluster_version(from.and_then(Version::parse), cluster);
             self.follow_schema(cluster);
         }
         let Some((from, to)) = from.and_then(Version::parse).zip(Version::parse(to)) else { return };
         if to < from {
             // An older binary starts from the newest `.snap`: it must hold the lowered version.
             self.checkpointing.force_snapshot = true;
-            self.out.push(Output::Note(format!("cluster version lowered to {to}; forcing a snapshot")));
+            tracing::info!(prev_cluster_version = %from, new_cluster_version = %to, "Cluster version downgrade detected, forcing snapshot");
         }
         self.leave_v2_behind(to);
     }
@@ -228,7 +238,12 @@ impl<T> Member<T> {
     /// This member has applied what was committed when it was asked.
     pub(super) fn judge_downgrade(&mut self, ticket: T, who: &Who, request: &pb::DowngradeRequest) {
         let outcome = match self.check_downgrade(&request.version) {
-            Err(e) => Err((ticket, e)),
+            Err(e) => {
+                if request.action() == DowngradeAction::Enable {
+                    tracing::warn!(error = %e, "reject downgrade request");
+                }
+                Err((ticket, e))
+            }
             Ok(target) if request.action() == DowngradeAction::Enable => {
                 self.set_downgrade(ticket, who, true, target.to_string())
             }

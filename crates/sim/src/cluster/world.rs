@@ -620,7 +620,7 @@ impl World {
                 self.begin_exit(id);
                 Ok(())
             }
-            Output::Note(text) => {
+            Output::Note(text) | Output::RaftLog(raft::LogLine { text, .. }) => {
                 self.say(|| format!("{id:x}: {text}"));
                 Ok(())
             }

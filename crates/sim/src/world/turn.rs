@@ -133,7 +133,7 @@ impl World {
                 Ok(())
             }
             Output::Snapshot { ticket } => self.begin_image(ticket),
-            Output::Note(text) => {
+            Output::Note(text) | Output::RaftLog(raft::LogLine { text, .. }) => {
                 self.say(|| text);
                 Ok(())
             }

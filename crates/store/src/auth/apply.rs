@@ -121,6 +121,8 @@ impl Store {
             self.s.auth.enabled = true;
             self.set(schema::AUTH, ENABLED, Some(Bytes::from_static(&[1])));
             info!("enabled authentication");
+        } else {
+            info!("authentication is already enabled; ignored auth enable request");
         }
         Ok(Reply::AuthEnable(pb::AuthEnableResponse { header: self.header_now() }))
     }
@@ -165,6 +167,7 @@ impl Store {
 
     fn delete_user(&mut self, name: &str, effects: &mut Vec<Effect>) -> Done {
         if self.s.auth.enabled && name == ROOT_USER {
+            tracing::error!(user_name = name, "cannot delete 'root' user");
             return Err(api::Error::InvalidAuthMgmt);
         }
         let roles = self.known_user(name)?.roles;
@@ -210,12 +213,15 @@ impl Store {
             info!("user-name" = name, "user-roles" = ?user.roles, "added-role-name" = role, "granted a role to a user");
             self.put_user(user);
             self.commit_auth_revision();
+        } else {
+            tracing::warn!(user_name = name, user_roles = ?user.roles, duplicate_role_name = role, "ignored grant role request to a user");
         }
         Ok(Reply::AuthUserGrantRole(pb::AuthUserGrantRoleResponse { header: self.header_now() }))
     }
 
     fn revoke_role(&mut self, name: &str, role: &str) -> Done {
         if self.s.auth.enabled && name == ROOT_USER && role == ROOT_ROLE {
+            tracing::error!(user_name = name, role_name = role, "'root' user cannot revoke 'root' role");
             return Err(api::Error::InvalidAuthMgmt);
         }
         let mut user = self.known_user(name)?;
@@ -259,6 +265,7 @@ impl Store {
 
     fn delete_role(&mut self, name: &str) -> Done {
         if self.s.auth.enabled && name == ROOT_ROLE {
+            tracing::error!(role_name = name, "cannot delete 'root' role");
             return Err(api::Error::InvalidAuthMgmt);
         }
         if !self.s.auth.roles.contains_key(name) {

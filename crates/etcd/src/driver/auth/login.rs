@@ -14,9 +14,15 @@ pub async fn login(door: &Door, r: pb::AuthenticateRequest) -> Result<Response, 
     catch_up(door).await?;
     loop {
         let applied = door.shared.applied.load_full();
-        let stored = stored_password(&applied, &r.name)?;
+        let stored = stored_password(&applied, &r.name).inspect_err(|error| {
+            // Clients try to log in whenever they have credentials, also while auth is disabled.
+            if *error != Error::AuthNotEnabled {
+                tracing::warn!(user = r.name, %error, "invalid authentication was requested");
+            }
+        })?;
         if !auth.passwords.verify(r.password.clone(), stored).await? {
-            tracing::warn!(user = r.name, "invalid authentication was requested");
+            tracing::info!(user_name = r.name, "invalid password");
+            tracing::warn!(user = r.name, error = %Error::AuthFailed, "invalid authentication was requested");
             return Err(Error::AuthFailed);
         }
         let (name, simple_token) = (r.name.clone(), auth.provider.prefix()?);

@@ -1,0 +1,163 @@
+//! An operator's session must produce Go etcd's log lines: same message, same level, and at least the same fields.
+//!
+//! `tests/testdata/log_events.txt` lists the lines. The session runs against Go etcd too, which keeps the list honest.
+
+use crate::tools::{ask, our_etcdctl, words};
+use oxetcd_tests::cluster::Seats;
+use oxetcd_tests::places::{Reference, our_etcd, read_source};
+use oxetcd_tests::process::Launch;
+use oxetcd_tests::temp::TempDir;
+use oxetcd_tests::{net, web};
+use serde_json::{Map, Value};
+use std::path::Path;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const FLAGS: &[&str] = &[
+    "--snapshot-count=10",
+    "--snapshot-catchup-entries=5",
+    "--quota-backend-bytes=1000000",
+    "--strict-reconfig-check=false",
+    "--bcrypt-cost=4",
+    "--corrupt-check-time=1s",
+    "--compact-hash-check-time=1s",
+    "--feature-gates=InitialCorruptCheck=true,CompactHashCheck=true",
+];
+
+/// One line of the list.
+struct Event {
+    level: String,
+    /// `*` stands for any text.
+    message: String,
+    fields: Vec<String>,
+    /// Whether Go etcd 3.7 logs it in this session.
+    in_go: bool,
+}
+
+impl Event {
+    fn parse(row: &str) -> Event {
+        let cells: Vec<&str> = row.split('|').map(str::trim).collect();
+        let [level, message, fields] = cells[..] else { panic!("not three cells: {row}") };
+        Event {
+            level: level.trim_start_matches('+').to_owned(),
+            message: message.to_owned(),
+            fields: fields.split_whitespace().map(str::to_owned).collect(),
+            in_go: !level.starts_with('+'),
+        }
+    }
+
+    fn matches(&self, line: &Map<String, Value>) -> bool {
+        let message = line["msg"].as_str().unwrap_or_default();
+        let is_message = match self.message.contains('*') {
+            true => self.message.split('*').all(|part| message.contains(part)),
+            false => message == self.message,
+        };
+        is_message && line["level"] == self.level.as_str() && self.fields.iter().all(|field| line.contains_key(field))
+    }
+}
+
+fn wait_for(seats: &Seats, n: usize, text: &str) {
+    assert!(seats.server(n).wait_for_log(text, TIMEOUT), "no {text:?} in\n{}", seats.logs());
+}
+
+/// Stops a member and returns its whole log.
+fn stop(seats: &mut Seats, n: usize) -> String {
+    let mut server = seats.taken(n);
+    server.signal(rustix::process::Signal::TERM);
+    server.ended();
+    assert!(server.wait_for_log("closed etcd server", TIMEOUT), "{}", server.log());
+    server.log()
+}
+
+/// Runs the session and returns the logs of all members.
+async fn session(program: &Path) -> String {
+    let folder = TempDir::for_cluster("log-events");
+    let mut seats = Seats::found(&[program.to_owned()], folder.path(), FLAGS);
+    let endpoint = seats.url(0);
+    let run = |line: &str, input: &[u8], code: i32| {
+        let arguments = words(&format!("--endpoints={endpoint} --command-timeout=100s {line}"));
+        let said = ask(&our_etcdctl(), folder.path(), &[], &arguments, input);
+        assert_eq!(said.code, Some(code), "{line}: {said:?}");
+    };
+    wait_for(&seats, 0, "updated storage version");
+
+    for (line, code) in [
+        ("user add root:root", 0),
+        ("user add alice:a", 0),
+        ("user grant-role root root", 0),
+        ("user grant-role root root", 0),
+        ("role add reader", 0),
+        ("role grant-permission reader read a", 0),
+        ("role revoke-permission reader a", 0),
+        ("user grant-role alice reader", 0),
+        ("user revoke-role alice reader", 0),
+        ("role delete reader", 0),
+        ("user delete alice", 0),
+        ("auth enable", 0),
+        ("--user=root:wrong get a", 2),
+        ("--user=root:root user delete root", 1),
+        ("--user=root:root user revoke-role root root", 1),
+        ("--user=root:root auth disable", 0),
+    ] {
+        run(line, b"", code);
+    }
+    run("user passwd root --interactive=false", b"new\n", 0);
+
+    run("put large", &vec![b'v'; 1_200_000], 1);
+    assert_eq!(web::send(&seats.server(0).client_address(), "GET", "/health", &[], "").status, 503);
+    run("alarm disarm", b"", 0);
+
+    // Enough entries that a new member needs a database snapshot.
+    for _ in 0..30 {
+        seats.put_soon(0, "key").await;
+    }
+    run("compaction 20 --physical", b"", 0);
+    run("defrag", b"", 0);
+    run("snapshot save backup.db", b"", 0);
+    wait_for(&seats, 0, "saved snapshot to disk");
+
+    let second = seats.join_as(0, Launch::new(program, &folder.join("m2")).with_flags(FLAGS), true).await;
+    seats.promote(second, 0).await;
+    seats.readdress(second, 0).await;
+    seats.let_lead(second).await;
+    seats.agree().await;
+    let mut logs = stop(&mut seats, 0);
+    wait_for(&seats, second, "peer became inactive");
+    seats.start(0);
+    seats.let_lead(0).await;
+    wait_for(&seats, 0, "finished peer corruption check");
+    wait_for(&seats, 0, "finished compaction hash check");
+    logs += &seats.remove(second, 0).await;
+
+    run("downgrade enable 3.6", b"", 0);
+    wait_for(&seats, 0, "The server is ready to downgrade");
+    logs + &stop(&mut seats, 0)
+}
+
+/// Runs the session, and checks that its logs have the listed events. Returns the log lines.
+fn check(program: &Path, is_go: bool) -> Vec<Map<String, Value>> {
+    let logs = net::run(None, session(program));
+    let lines: Vec<Map<String, Value>> = logs.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
+    let list = read_source("tests/testdata/log_events.txt");
+    let rows = list.lines().filter(|row| !row.is_empty() && !row.starts_with('#'));
+    let is_missing = |row: &&str| {
+        let event = Event::parse(row);
+        (event.in_go || !is_go) && !lines.iter().any(|line| event.matches(line))
+    };
+    let missing: Vec<&str> = rows.filter(is_missing).collect();
+    assert!(missing.is_empty(), "not logged:\n{}\n\nin:\n{logs}", missing.join("\n"));
+    lines
+}
+
+#[test]
+fn operator_events_are_logged_as_in_go() {
+    for line in check(&our_etcd(), false) {
+        assert!(!line.keys().any(|field| field.contains('_')), "field names use hyphens: {line:?}");
+    }
+}
+
+#[test]
+fn go_logs_the_listed_events() {
+    let Some(reference) = Reference::find() else { return };
+    check(&reference.program("3.7", "etcd"), true);
+}
