@@ -1,4 +1,4 @@
-//! What our etcdctl says about mistakes: behind etcd's own words a line for each endpoint with what was found there and what to
+//! What our etcdctl says about mistakes: besides etcd's own words a line for each endpoint with what was found there and what to
 //! type. One real situation a line: real servers, real certificates. And docs/operations/mistakes.md, line by line.
 
 mod tools;
@@ -55,19 +55,26 @@ fn assert_hint(folder: &Path, mistake: &Mistake<'_>) {
         assert!(!said.err.contains("secret"), "{what}: {}", said.err);
         let (own, hints) = split(&said.err);
         if mistake.says.iter().all(|text| hints.contains(text)) {
-            assert_eq!(without_hints(&said.err), own, "{what}: hints stand behind etcd's own words");
-            assert!(own.contains("Error: ") || own.contains("is unhealthy"), "{what}: {}", said.err);
+            let last = said.err.lines().last().unwrap_or_default();
+            assert!(
+                last.starts_with("Error: ") || !own.contains("Error: "),
+                "{what}: the error is not last: {}",
+                said.err
+            );
+            assert!(
+                ["Error: ", "is unhealthy", "Failed to "].iter().any(|text| own.contains(text)),
+                "{what}: {}",
+                said.err
+            );
             return;
         }
         assert!(Instant::now() < end, "{what}: not all of {:?} in\n{}", mistake.says, said.err);
     }
 }
 
-/// What stands before the first hint, and from there on.
+/// Splits standard error into Go's lines and the hints.
 fn split(err: &str) -> (String, String) {
-    let at = if err.starts_with(HINT) { Some(0) } else { err.find(&format!("\n{HINT}")).map(|at| at + 1) };
-    let (own, hints) = err.split_at(at.unwrap_or(err.len()));
-    (own.to_owned(), hints.to_owned())
+    (without_hints(err), err.split_inclusive('\n').filter(|line| line.starts_with(HINT)).collect())
 }
 
 /// A server with TLS towards clients.
@@ -287,6 +294,14 @@ fn what_a_user_may_not_do_names_who_may() {
                 line(&format!("{bob} role add writer")),
                 &["lacks the role root", "`etcdctl role add`"],
             ),
+            Mistake {
+                input: b"\nput a b\n\n\n".to_vec(),
+                ..mistake(
+                    "a txn needs keys, not root",
+                    line(&format!("{bob} txn")),
+                    &["covers all keys that `etcdctl txn`"],
+                )
+            },
             mistake(
                 "another cluster's token",
                 line("--auth-jwt-token=secret.7 get a"),
@@ -326,6 +341,7 @@ fn what_is_too_large_or_full_is_told_with_sizes_and_flags() {
     done(folder.path(), &here, &["put large 0123456789"]);
     let mistakes = [
         of_size("too large for the server", 400_000, "put a", &["the request has 400007 bytes", "--max-request-bytes"]),
+        of_size("too large for the server's gRPC", 1 << 20, "put a", &["exceeds the server's --max-request-bytes"]),
         of_size(
             "too large for the client",
             3 << 20,
@@ -388,7 +404,7 @@ fn members_without_a_leader_and_learners_are_told_from_slow_ones() {
 
 /// etcd's own words stay Go's: the last line of both tools' errors, and the exit codes.
 #[test]
-fn gos_words_stand_before_the_hints() {
+fn last_error_line_and_exit_code_are_gos() {
     let Some(reference) = Reference::find() else { return };
     let folder = TempDir::new("mistakes-go");
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
@@ -404,7 +420,9 @@ fn gos_words_stand_before_the_hints() {
         let [theirs, ours] = [reference.program("3.7", "etcdctl"), our_etcdctl()].map(|program| {
             let Said { code, out, err } = ask(&program, folder.path(), &[], &words(&line), b"");
             let is_timed = out.contains("took");
-            let err = without_hints(&err).lines().last().map(str::to_owned);
+            // `endpoint status` fails without an `Error:` line.
+            let err = if err.contains("Error: ") { err } else { without_hints(&err) };
+            let err = err.lines().last().map(str::to_owned);
             (code, if is_timed { String::new() } else { out }, err)
         });
         assert_eq!(theirs, ours, "{line}");
@@ -495,4 +513,54 @@ fn who_waits_for_ever_is_told_what_for() {
     watch.kill().expect("it runs");
     watch.wait().expect("it was killed");
     server.stop();
+}
+
+/// Runs a shell command line with `$CTL` set to etcdctl, and returns its standard output.
+fn shell(folder: &Path, variables: &[(&str, &str)], line: &str) -> String {
+    let etcdctl = our_etcdctl().display().to_string();
+    let variables = [variables, &[("CTL", etcdctl.as_str())]].concat();
+    ask(Path::new("sh"), folder, &variables, &["-c".to_owned(), line.to_owned()], b"").out
+}
+
+#[test]
+fn hints_are_omitted_where_a_script_parses_them() {
+    let folder = TempDir::new("mistakes-scripts");
+    let has_hint = |variables: &[(&str, &str)], line: &str| {
+        let out = shell(folder.path(), variables, line);
+        assert!(out.contains("Error: "), "{line}: {out}");
+        out.contains(HINT)
+    };
+    let failing = "$CTL --endpoints=unix:///no/such/socket --command-timeout=1s alarm disarm";
+    // On a stalled machine the timeout may expire before the first dial, and then there is no cause to report.
+    until("a hint on a separate standard error", || has_hint(&[], &format!("{failing} 2>&1 >out")).then_some(()));
+    assert!(!has_hint(&[("OXETCD_HINTS", "never")], &format!("{failing} 2>&1 >out")));
+    assert!(!has_hint(&[], &format!("{failing} 2>&1")));
+    assert!(!has_hint(&[], "$CTL ls 2>&1"));
+    assert!(has_hint(&[("OXETCD_HINTS", "always")], "$CTL ls 2>&1"));
+    if std::process::Command::new("script").arg("--version").output().is_err() {
+        oxetcd_tests::skipped!("no `script` to make a terminal with");
+        return;
+    }
+    let on_terminal = |flags: &str| has_hint(&[], &format!("script -qefc '{failing} {flags}' /dev/null"));
+    until("a hint on a terminal", || on_terminal("").then_some(()));
+    assert!(!on_terminal("-w json"));
+}
+
+/// Serves gRPC connections on which no call is ever answered, like a Go member that is defragmenting.
+fn stalled_server() -> SocketAddr {
+    const EMPTY_SETTINGS_FRAME: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
+    listener(|mut stream| {
+        std::thread::spawn(move || {
+            let _ = stream.write_all(&EMPTY_SETTINGS_FRAME);
+            let _ = std::io::copy(&mut stream, &mut std::io::sink());
+        });
+    })
+}
+
+#[test]
+fn defrag_timeout_blames_the_timeout() {
+    let folder = TempDir::new("mistakes-defrag");
+    let line = format!("--endpoints={} --command-timeout=1s defrag", stalled_server());
+    let says = ["can take longer than --command-timeout (1s)", "--command-timeout=10m defrag"];
+    assert_hints(folder.path(), &[mistake("a slow defragmentation", line, &says)]);
 }

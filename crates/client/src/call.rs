@@ -82,6 +82,14 @@ pub struct Stream<R> {
 /// Takes a namespace off a message.
 type Leave<R> = fn(&Namespace, &mut R);
 
+/// Returns whether a transport error is only the call's deadline expiring.
+///
+/// The transport and the server both enforce `grpc-timeout`, and either may cancel the call just before the client's own
+/// timer fires. The connection is healthy in that case.
+fn timed_out(status: &Status, deadline: Option<Instant>) -> bool {
+    std::error::Error::source(status).is_some() && deadline.is_some_and(|deadline| Instant::now() >= deadline)
+}
+
 impl<R> Stream<R> {
     /// The same stream, whose messages lose a namespace.
     pub(crate) fn leaving(self, namespace: &Option<Namespace>, leave: Leave<R>) -> Stream<R> {
@@ -93,7 +101,9 @@ impl<R> Stream<R> {
     /// # Errors
     /// The server's status, *unavailable* when the connection broke, or that the client's time is over.
     pub async fn next(&mut self) -> Result<Option<R>, Error> {
-        let Some(message) = within(self.deadline, self.inner.message()).await else {
+        let message = within(self.deadline, self.inner.message()).await;
+        let Some(message) = message.filter(|m| !m.as_ref().is_err_and(|status| timed_out(status, self.deadline)))
+        else {
             self.failures.note(&self.link.endpoint, Cause::NoAnswer);
             return Err(Error::DeadlineExceeded);
         };
@@ -466,6 +476,9 @@ impl Client {
 
     fn failed(&self, status: Status, link: Arc<Link>, request_bytes: usize) -> Failed {
         let unsent = is_unsent(&status);
+        if !unsent && timed_out(&status, self.deadline) {
+            return self.unanswered(link);
+        }
         let (status, cause) = settle(status, &link, request_bytes);
         self.note_at(&link, cause);
         Failed { status, link: Some(link), unsent, over: false }

@@ -10,6 +10,7 @@
 //! * [`completion`] answers shells that ask what could be typed next.
 #![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic where nobody reads")]
 
+pub mod advice;
 pub mod completion;
 mod flags;
 mod help;
@@ -177,7 +178,12 @@ impl Call {
 }
 
 /// Runs the program with these words (without its own name). Answers the exit code.
-pub fn run(program: &'static Program, mut words: Vec<OsString>) -> u8 {
+pub fn run(program: &'static Program, words: Vec<OsString>) -> u8 {
+    run_with(program, words, || ())
+}
+
+/// Like [`run`], but calls `before_error` when the command has failed, before its `Error:` line is printed.
+pub fn run_with(program: &'static Program, mut words: Vec<OsString>, before_error: fn()) -> u8 {
     if let Some(explain) = words.first().and_then(|word| asks_for_completion(word)) {
         words.remove(0);
         return completion::answer(program, words, explain);
@@ -205,7 +211,7 @@ pub fn run(program: &'static Program, mut words: Vec<OsString>) -> u8 {
         return misuse(program, &path, &text);
     }
     let mut call = Call { program, path, given };
-    finish(action(&mut call))
+    finish(action(&mut call).inspect_err(|_| before_error()))
 }
 
 /// Whether the word is one of cobra's hidden commands, and whether explanations are wanted.
@@ -303,7 +309,7 @@ fn tell_former(program: &Program, path: &[&Command], words: &[&str]) {
     let row = |old: &str| program.former.iter().find(|(row, _)| *row == old);
     for old in words {
         if let Some((_, new)) = row(&format!("{command} {old}")).or_else(|| row(old)) {
-            return tell(format!("hint: {old} is gone; today: {new}"));
+            return advice::hint(format!("{old} is gone; today: {new}"));
         }
     }
 }

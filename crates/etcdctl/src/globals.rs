@@ -128,6 +128,7 @@ impl Ctl {
         refuse_what_is_wrong(given)?;
         let endpoints = endpoints(given)?;
         let display = Display::from_flags(given)?;
+        cobra::advice::set_output_format(given.text("write-out"));
         let user = user(given)?;
         let token = Some(given.text("auth-jwt-token").to_owned()).filter(|token| !token.is_empty());
         let config = Config { user, token, tls: tls(given, ""), ..settings(given, endpoints, logger)? };
@@ -194,6 +195,11 @@ impl Ctl {
     /// The time that one command may take.
     pub fn timeout(&self) -> Duration {
         self.timeout
+    }
+
+    /// Returns whether `--command-timeout` or its environment variable was set.
+    pub fn is_timeout_given(&self) -> bool {
+        self.timeout_given
     }
 
     /// Waits for something no longer than one command may take.

@@ -36,11 +36,8 @@ pub use commands::PROGRAM;
 
 /// Runs a command line (without the program's name). Answers the exit code; a command that failed has said what to do.
 pub fn run(words: Vec<std::ffi::OsString>) -> u8 {
-    let code = cobra::run(&PROGRAM, words);
-    if code != 0 {
-        hints::print();
-    }
-    code
+    // Hints come first so that the last line is Go's `Error:` line, which scripts read.
+    cobra::run_with(&PROGRAM, words, hints::print)
 }
 
 /// What reads lines from outside, opened to the fuzzer.

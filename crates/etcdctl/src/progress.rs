@@ -21,7 +21,7 @@ impl Progress {
     /// On standard error.
     pub fn new() -> Progress {
         let out = std::io::stderr();
-        Progress { out: Some(out).filter(Stderr::is_terminal), shown: None }
+        Progress { out: Some(out).filter(|out| out.is_terminal() && cobra::advice::is_wanted()), shown: None }
     }
 }
 

@@ -35,7 +35,8 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
         let _ = std::fs::remove_file(&part);
     }
     let saved = outcome?;
-    snapshot::sync_directory_of(Path::new(&path)).map_err(|e| Exit::with(5, go::os_text(&e)))?;
+    snapshot::sync_directory_of(Path::new(&path))
+        .map_err(|e| Exit::with(5, format!("sync the directory of {path}: {}", go::os_text(&e))))?;
     log::info("", "snapshot/v3_snapshot.go:121", "saved", &[("path", log_string(&path))]);
     let mut text = format!("Snapshot saved at {path}\n");
     if !saved.version.is_empty() {
@@ -76,9 +77,12 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
         if !matches!(outcome, Err(SaveError::Rpc(_) | SaveError::Io(_))) {
             log::info("client", "v3@v3.7.5/maintenance.go:302", "completed snapshot read; closing", &[]);
         }
-        outcome.map_err(|e| Exit::with(5, e.to_string()))
+        outcome.map_err(|e| match e {
+            SaveError::Io(_) => Exit::with(5, format!("write {shown}: {e}")),
+            _ => Exit::with(5, e.to_string()),
+        })
     })?;
-    file.sync_all().map_err(|e| Exit::with(5, go::os_text(&e)))?;
+    file.sync_all().map_err(|e| Exit::with(5, format!("sync {shown}: {}", go::os_text(&e))))?;
     log::info(
         "",
         "snapshot/v3_snapshot.go:111",

@@ -26,7 +26,37 @@ pub fn hint(asked: &Asked, found: &Found) -> Option<String> {
     match &found.cause {
         Cause::Refusal { message, .. } if is_leaderless(message) => Some(leaderless(asked, found)),
         Cause::Refusal { code, message, request_bytes } => refusal(asked, found, *code, message, *request_bytes as u64),
-        _ => Some(leaderless(asked, found)),
+        _ => Some(slow_command(asked, found).unwrap_or_else(|| leaderless(asked, found))),
+    }
+}
+
+/// Returns the hint for a timeout of a command whose duration grows with the size of the database.
+///
+/// A Go member does not respond to the probe while it defragments, so silence does not show that it is down.
+fn slow_command(asked: &Asked, found: &Found) -> Option<String> {
+    let timeout = go::format_duration(asked.timeout);
+    let size = found.status.as_ref().map(|status| go::bytes_text(u64::try_from(status.db_size).unwrap_or(0)));
+    let database = size.map_or("a large database".to_owned(), |size| format!("this database ({size})"));
+    let longer = |command: &str| asked.line(&format!("--command-timeout=10m {command}"));
+    let has_leader = found.status.as_ref().is_some_and(|status| status.leader != 0);
+    match asked.command.as_str() {
+        "defrag" => Some(format!(
+            "defragmenting {database} can take longer than --command-timeout ({timeout}). A member that has started \
+             continues, and logs \"finished defragment\"; wait for that before defragmenting another member. Next time: {}",
+            longer("defrag")
+        )),
+        "endpoint hashkv" if found.responds => Some(format!(
+            "hashing {database} took longer than --command-timeout ({timeout}); run: {}",
+            longer("endpoint hashkv")
+        )),
+        "snapshot save" if found.responds => Some(format!(
+            "downloading {database} took longer than --command-timeout ({timeout}); without that flag there is no limit"
+        )),
+        "compaction" if has_leader => Some(format!(
+            "the compaction was not confirmed within --command-timeout ({timeout}) and may still be running; members log \
+             \"finished scheduled compaction\". With --physical, pass a longer --command-timeout"
+        )),
+        _ => None,
     }
 }
 
@@ -42,6 +72,11 @@ fn leaderless(asked: &Asked, found: &Found) -> String {
             "this member runs and has a leader ({:x}), and did not answer within {}: it is busy, or a leader was being \
              elected; type {doctor}, or a longer --command-timeout",
             status.leader,
+            go::format_duration(asked.timeout)
+        ),
+        None if found.responds => format!(
+            "this member is running but did not complete the request within {}: it has no leader, or it is overloaded. Its \
+             status needs a login, which needs a leader; run {doctor}",
             go::format_duration(asked.timeout)
         ),
         None => format!(
@@ -62,7 +97,7 @@ fn refusal(asked: &Asked, found: &Found, code: Code, message: &str, request_byte
              told otherwise); store less in one value, or start all members with more"
         ));
     }
-    if let Some(hint) = of_sizes(code, message) {
+    if let Some(hint) = of_sizes(code, message, request_bytes) {
         return Some(hint);
     }
     if let Some(hint) = of_users(asked, message) {
@@ -83,6 +118,10 @@ fn refusal(asked: &Asked, found: &Found, code: Code, message: &str, request_byte
     }
     if is(E::Corrupt) {
         return Some(format!("members hold different data; type {}", asked.line("check doctor")));
+    }
+    if code == Code::Unimplemented && message.starts_with("unknown method") {
+        let status = asked.line("endpoint status");
+        return Some(format!("this server's etcd version does not support the request; {status} shows its version"));
     }
     is_no_etcd(code, message).then(|| {
         "a server of HTTP/2 that has no such call: no etcd, or one older than 3.0; type the address of an etcd member's \
@@ -106,6 +145,15 @@ fn full(asked: &Asked, found: &Found) -> String {
         );
     };
     let size = |bytes: i64| go::bytes_text(u64::try_from(bytes).unwrap_or(0));
+    // Only the quota raises the alarm. Without one, the member refused the write for lack of disk space.
+    if !status.errors.iter().any(|error| error.contains("NOSPACE")) {
+        return format!(
+            "there is no NOSPACE alarm (the database has {} of {}), so this member's disk is probably full; writes resume \
+             when its data and WAL directories have free space",
+            size(status.db_size),
+            size(status.db_size_quota)
+        );
+    }
     format!(
         "the database is full: {} of {} (--quota-backend-bytes), {} of them in use; delete keys that nobody needs, then \
          type: {lines}",
@@ -115,8 +163,8 @@ fn full(asked: &Asked, found: &Found) -> String {
     )
 }
 
-/// Limits of this side.
-fn of_sizes(code: Code, message: &str) -> Option<String> {
+/// Returns the hint for a message that exceeded a gRPC size limit of the client or the server.
+fn of_sizes(code: Code, message: &str, request_bytes: u64) -> Option<String> {
     if code != Code::ResourceExhausted {
         return None;
     }
@@ -131,6 +179,13 @@ fn of_sizes(code: Code, message: &str) -> Option<String> {
         ));
     }
     let (size, max) = message.strip_prefix("grpc: received message larger than max (").and_then(sizes)?;
+    // The server uses the same text for a request that it does not accept.
+    if size == request_bytes.to_string() {
+        return Some(format!(
+            "the request has {size} bytes, which exceeds the server's --max-request-bytes; store less in one value, or raise \
+             that flag on all members"
+        ));
+    }
     Some(format!(
         "the answer has {size} bytes, and this client takes {max} (--max-recv-bytes); type --max-recv-bytes={size}, or read \
          less at once (--limit, --stream)"
@@ -169,6 +224,15 @@ fn of_users(asked: &Asked, message: &str) -> Option<String> {
 fn not_permitted(asked: &Asked) -> String {
     let name = asked.config.user.as_ref().map(|(name, _)| name.as_str());
     let user = name.map_or("this user".to_owned(), go::quote);
+    const KEY_COMMANDS: [&str; 5] = ["txn", "lock", "elect", "lease", "make-mirror"];
+    if asked.command.split(' ').next().is_some_and(|word| KEY_COMMANDS.contains(&word)) {
+        return format!(
+            "no role of {user} covers all keys that `etcdctl {}` uses; root can list the user's permissions: etcdctl \
+             --user=root user get {} --detail",
+            asked.command,
+            name.unwrap_or("USER")
+        );
+    }
     let Some(key) = &asked.key else {
         return format!("{user} lacks the role root, which `etcdctl {}` takes; type --user=root", asked.command);
     };
@@ -201,4 +265,41 @@ pub(super) fn end_of_jwt(token: &str) -> Option<SystemTime> {
     let claims: serde_json::Value = serde_json::from_slice(&claims).ok()?;
     let seconds = claims.get("exp")?.as_u64()?;
     SystemTime::UNIX_EPOCH.checked_add(std::time::Duration::from_secs(seconds))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use api::pb::etcdserverpb as pb;
+
+    fn hint_for(command: &str, cause: Cause, status: Option<pb::StatusResponse>) -> String {
+        let asked = Asked { command: command.into(), ..Asked::default() };
+        hint(&asked, &Found { cause, responds: status.is_some(), status }).expect("there is a hint")
+    }
+
+    #[test]
+    fn nospace_without_an_alarm_blames_the_disk() {
+        let status = |errors: &[&str]| {
+            let errors = errors.iter().map(ToString::to_string).collect();
+            Some(pb::StatusResponse { errors, db_size: 20_000, db_size_quota: 1 << 31, ..Default::default() })
+        };
+        let disk = hint_for("put", Cause::refusal(&E::NoSpace), status(&[]));
+        assert!(disk.contains("disk is probably full") && !disk.contains("alarm disarm"), "{disk}");
+        let quota = hint_for("put", Cause::refusal(&E::NoSpace), status(&["memberID:7 alarm:NOSPACE"]));
+        assert!(quota.contains("alarm disarm"), "{quota}");
+    }
+
+    #[test]
+    fn unknown_method_blames_the_server_version() {
+        let message = "unknown method RangeStream for service etcdserverpb.KV".to_owned();
+        let hint = hint_for("get", Cause::Refusal { code: Code::Unimplemented, message, request_bytes: 3 }, None);
+        assert!(hint.contains("version does not support"), "{hint}");
+    }
+
+    #[test]
+    fn running_member_that_requires_a_login_is_not_called_stopped() {
+        let found = Found { cause: Cause::NoAnswer, status: None, responds: true };
+        let hint = hint(&Asked::default(), &found).expect("there is a hint");
+        assert!(hint.starts_with("this member is running"), "{hint}");
+    }
 }

@@ -1,14 +1,14 @@
-//! What a failed command adds behind etcd's own words: for each endpoint that was of no use one line on standard error, with
-//! what was found there and what to type.
+//! Hints for failed commands: one line on standard error for each endpoint that failed, with the cause and the remedy.
 //!
 //! ```text
 //! hint: https://127.0.0.1:2379: this server speaks plain text, not TLS; type: --endpoints=http://127.0.0.1:2379
 //! ```
-//! The client remembers the last cause of each endpoint ([`client::Failures`]). Where a cause alone does not tell what to do
-//! (a connection that was closed without a word, a call without an answer), the endpoint is asked once more, for
-//! [`QUESTION_TIME`] at most. A command that waits without a limit (`watch`, `lock`, `txn` …) is told meanwhile, once the time
-//! that other commands have is over. Invariants: etcd's lines stay as they are and stand before; exit codes and standard output are
-//! not touched; no password, token, key or value is printed, and of a key only what was typed.
+//! The client records the last failure of each endpoint ([`client::Failures`]). If that does not identify the remedy (the
+//! connection was closed silently, or the call timed out), the endpoint is probed for at most [`QUESTION_TIME`]. Commands
+//! without a timeout (`watch`, `lock`) print their hints while they wait.
+//!
+//! Invariants: Go's lines, the exit code and standard output are unchanged, and the `Error:` line stays last. Hints are
+//! omitted where a script may parse them ([`cobra::advice`]). No password, token or value is printed.
 
 mod answer;
 mod connection;
@@ -99,7 +99,7 @@ fn tell(hints: Vec<String>) {
     let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
     for hint in hints {
         if !printed.contains(&hint) {
-            cobra::tell(format!("hint: {hint}"));
+            cobra::advice::hint(&hint);
             printed.insert(hint);
         }
     }
@@ -107,6 +107,9 @@ fn tell(hints: Vec<String>) {
 
 /// Prints what is known of the endpoints that are of no use at present, while a command waits that has no limit.
 pub async fn print_meanwhile() {
+    if !cobra::advice::is_wanted() {
+        return;
+    }
     let all = ALL_ASKED.lock().unwrap_or_else(PoisonError::into_inner).clone();
     tell(asked_once_more(failures_of(all)).await);
 }
@@ -120,7 +123,7 @@ fn failures_of(all: Vec<Asked>) -> Vec<(Asked, Failure)> {
 pub fn print() {
     let all = std::mem::take(&mut *ALL_ASKED.lock().unwrap_or_else(PoisonError::into_inner));
     let failures = failures_of(all);
-    if failures.is_empty() {
+    if failures.is_empty() || !cobra::advice::is_wanted() {
         return;
     }
     // Without threads and time there is nothing more to find out; what is known is told.
@@ -151,7 +154,7 @@ async fn asked_once_more(failures: Vec<(Asked, Failure)>) -> Vec<String> {
 }
 
 fn as_known(asked: &Asked, failure: Failure) -> Option<String> {
-    let found = Found { cause: failure.cause, status: None };
+    let found = Found { cause: failure.cause, status: None, responds: false };
     hint(asked, &failure.endpoint, &found).map(|hint| format!("{}: {hint}", failure.endpoint))
 }
 
@@ -188,11 +191,13 @@ pub fn silence() {
 pub struct Found {
     pub cause: Cause,
     pub status: Option<pb::StatusResponse>,
+    /// Whether the endpoint responded to the probe, even if only by refusing it.
+    pub responds: bool,
 }
 
 impl Found {
     async fn of(asked: &Asked, failure: &Failure) -> Found {
-        let mut found = Found { cause: failure.cause.clone(), status: None };
+        let mut found = Found { cause: failure.cause.clone(), status: None, responds: false };
         match &failure.cause {
             Cause::Closed | Cause::NotTls => {
                 if let Ok(speaks) = client::speaks(&failure.endpoint, QUESTION_TIME).await {
@@ -200,7 +205,10 @@ impl Found {
                 }
             }
             Cause::NoAnswer | Cause::Refusal { .. } if answer::asks_for_status(&failure.cause) => {
-                found.status = status(asked, &failure.endpoint).await;
+                let anonymous = status(asked, &failure.endpoint, false).await;
+                let needs_user = anonymous.as_ref().is_err_and(|e| e.is(&api::Error::UserEmpty));
+                found.responds = needs_user || anonymous.is_ok();
+                found.status = if needs_user { status(asked, &failure.endpoint, true).await } else { anonymous }.ok();
             }
             _ => {}
         }
@@ -218,18 +226,21 @@ fn settled(cause: &Cause, speaks: Speaks, with_tls: bool) -> Cause {
     }
 }
 
-/// What a member says of itself: it needs no leader for that, and no user.
-async fn status(asked: &Asked, endpoint: &str) -> Option<pb::StatusResponse> {
+/// Requests a member's status, with the command's credentials if `authenticated`.
+///
+/// With auth enabled, Status requires a user, and logging in requires a leader. Only an anonymous probe can therefore
+/// show that a member without a leader is running.
+async fn status(asked: &Asked, endpoint: &str, authenticated: bool) -> Result<pb::StatusResponse, client::Error> {
     let config = Config {
         endpoints: vec![endpoint.to_owned()],
-        user: None,
-        token: None,
+        user: asked.config.user.clone().filter(|_| authenticated),
+        token: asked.config.token.clone().filter(|_| authenticated),
         observer: None,
         failures: Failures::default(),
         ..asked.config.clone()
     };
-    let client = Client::connect(config).await.ok()?;
-    client.with_timeout(QUESTION_TIME).status(pb::StatusRequest {}).await.ok()
+    let request = async { Client::connect(config).await?.status(pb::StatusRequest {}).await };
+    tokio::time::timeout(QUESTION_TIME, request).await.unwrap_or(Err(client::Error::DeadlineExceeded))
 }
 
 /// The line about an endpoint; `None`: etcd's own says all.
