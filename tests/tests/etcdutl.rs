@@ -227,6 +227,52 @@ fn damaged_files_are_refused_with_a_reason() {
     assert!(!source.join("out").exists());
 }
 
+#[test]
+fn snapshot_status_refuses_what_restore_refuses() {
+    let source = TempDir::new("utl-checksum");
+    snapshot(&source);
+    let image = std::fs::read(source.join("image.db")).expect("a snapshot");
+    let run = |command: &str, bytes: &[u8]| {
+        std::fs::write(source.join("backup.db"), bytes).expect("a file");
+        ask(&our_etcdutl(), source.path(), &[], &words(&format!("{command} backup.db")), b"")
+    };
+    let intact = run("snapshot status", &image);
+    assert_eq!((intact.code, intact.err.as_str()), (Some(0), ""), "{intact:?}");
+
+    // A changed byte inside a value leaves the structure intact.
+    let mut changed = image.clone();
+    changed[image.windows(7).position(|bytes| bytes == b"value39").expect("the value is in the file")] ^= 1;
+    for (bytes, reason) in [(&changed[..], "expected sha256"), (&image[..image.len() - 1], "truncated")] {
+        let said = run("snapshot status", bytes);
+        assert!(said.code == Some(1) && said.out.is_empty(), "{said:?}");
+        assert!(said.err.contains(reason) && said.err.contains("backup.db"), "{said:?}");
+    }
+    let hashed = run("hashkv", &changed);
+    assert!(hashed.code == Some(0) && hashed.err.contains("damaged snapshot"), "{hashed:?}");
+
+    let bare = run("snapshot status", &image[..image.len() - 32]);
+    assert!(bare.code == Some(0) && bare.err.contains("has no checksum"), "{bare:?}");
+}
+
+#[test]
+fn errors_about_a_database_name_its_path() {
+    let source = TempDir::new("utl-paths");
+    snapshot(&source);
+    let db = source.join("source/member/snap/db");
+    let mut bytes = std::fs::read(&db).expect("a database");
+    // Keeps the two meta pages, so that the file opens and its first page read fails.
+    let page_size = u32::from_le_bytes(bytes[24..28].try_into().expect("four bytes")) as usize;
+    bytes[2 * page_size..].fill(0xff);
+    std::fs::write(&db, bytes).expect("a file");
+    for line in ["hashkv source/member/snap/db", "defrag --data-dir source"] {
+        let said = ask(&our_etcdutl(), source.path(), &[], &words(line), b"");
+        assert!(said.code == Some(1) && said.err.contains("source/member/snap/db"), "{line}: {said:?}");
+    }
+    let refusal = Launch::new(&our_etcd(), &source.join("source")).try_start().expect_err("the database is damaged");
+    let fatal = refusal.log.lines().find(|line| line.contains("\"fatal\"")).unwrap_or_default();
+    assert!(fatal.contains("source/member/snap/db"), "{refusal}");
+}
+
 /// Go repeats the error behind its usage, which is in our words here.
 #[test]
 fn misuse_is_told_as_go_tells_it() {

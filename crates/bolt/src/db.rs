@@ -170,6 +170,11 @@ impl Db {
         (state.meta.hwm - state.free.pages().min(state.meta.hwm)) * self.0.page_size as u64
     }
 
+    /// Returns the path under which the database was opened.
+    pub fn path(&self) -> &Path {
+        &self.0.path
+    }
+
     /// Page size, bytes.
     pub fn page_size(&self) -> u32 {
         self.0.page_size as u32

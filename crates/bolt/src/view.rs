@@ -37,6 +37,13 @@ impl Drop for Registered {
     }
 }
 
+impl View {
+    /// Returns the path under which the database was opened.
+    pub fn path(&self) -> &std::path::Path {
+        &self.0.db.path
+    }
+}
+
 impl std::fmt::Debug for View {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("View").field("txid", &self.0.meta.txid).finish_non_exhaustive()

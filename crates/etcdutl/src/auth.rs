@@ -107,7 +107,7 @@ struct Change {
 }
 
 fn get(view: &View, bucket: &str, key: &str) -> Result<Option<Bytes>, Exit> {
-    view.get(bucket.as_bytes(), key.as_bytes()).map_err(file::failed)
+    view.get(bucket.as_bytes(), key.as_bytes()).map_err(file::failed_in(view.path()))
 }
 
 /// The revision of users and roles.
@@ -194,12 +194,12 @@ fn password(call: &Call, cost: u32, standing: &Standing) -> Result<Bytes, Exit> 
 /// One transaction: all of it or nothing.
 fn write(path: &Path, patience: std::time::Duration, change: &Change) -> Result<(), Exit> {
     let db = file::open(path, false, patience)?;
-    let mut tx = db.begin().map_err(file::failed)?;
+    let mut tx = db.begin().map_err(file::failed_in(path))?;
     for (bucket, key, value) in &change.records {
-        tx.create_bucket(bucket.as_bytes()).map_err(file::failed)?;
-        tx.put(bucket.as_bytes(), key.clone(), value.clone(), Fill::Half).map_err(file::failed)?;
+        tx.create_bucket(bucket.as_bytes()).map_err(file::failed_in(path))?;
+        tx.put(bucket.as_bytes(), key.clone(), value.clone(), Fill::Half).map_err(file::failed_in(path))?;
     }
-    tx.commit().map_err(file::failed)
+    tx.commit().map_err(file::failed_in(path))
 }
 
 fn explain(dir: &Path, disable: bool, change: &Change) -> Result<(), Exit> {

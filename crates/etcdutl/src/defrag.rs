@@ -48,11 +48,14 @@ fn defragment(path: &Path, patience: Duration) -> Result<(), Exit> {
     {
         return Err(Exit::error(format!("remove {}: {}", temporary.display(), go::os_text(&e))));
     }
-    let outcome = db.compact_to(RealDisk::shared(), &temporary).map_err(file::failed).and_then(|()| {
-        std::fs::rename(&temporary, path)
-            .and_then(|()| std::fs::File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all())
-            .map_err(|e| Exit::error(format!("rename {}: {}", temporary.display(), go::os_text(&e))))
-    });
+    let outcome = db
+        .compact_to(RealDisk::shared(), &temporary)
+        .map_err(|e| Exit::error(format!("copy {} to {}: {e}", path.display(), temporary.display())))
+        .and_then(|()| {
+            std::fs::rename(&temporary, path)
+                .and_then(|()| std::fs::File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all())
+                .map_err(|e| Exit::error(format!("rename {}: {}", temporary.display(), go::os_text(&e))))
+        });
     if outcome.is_err() {
         // The old file is as it was; a leftover is cleared by the server's next start.
         let _ = std::fs::remove_file(&temporary);

@@ -62,7 +62,7 @@ pub fn open(path: &Path, read_only: bool, patience: Duration) -> Result<Db, Exit
         match Db::open(RealDisk::shared(), path, options) {
             Ok(db) => opened = Some(db),
             Err(Error::Locked { .. }) => return Ok(false),
-            Err(e) => return Err(failed(e)),
+            Err(e) => return Err(failed_in(path)(e)),
         }
         Ok(true)
     })?;
@@ -97,5 +97,13 @@ pub fn failed(e: Error) -> Exit {
         )),
         Error::Locked { path } => locked(&path),
         other => Exit::error(other),
+    }
+}
+
+/// Returns a function for `map_err` that is like [`failed`], and names the database file in errors that lack its path.
+pub fn failed_in(path: &Path) -> impl Fn(Error) -> Exit + Copy + '_ {
+    move |e| match e {
+        Error::NotADatabase { .. } | Error::Locked { .. } => failed(e),
+        other => Exit::error(format!("{}: {other}", path.display())),
     }
 }

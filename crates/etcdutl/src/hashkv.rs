@@ -1,5 +1,6 @@
 //! `hashkv`: the hash that the HashKV request answers, computed from a file. The file is only read.
 
+use crate::checksum::{self, Checksum};
 use crate::file;
 use crate::status::{Record, records};
 use bolt::View;
@@ -28,6 +29,12 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     file::must_exist(Path::new(&path))?;
     let db = file::open(Path::new(&path), true, file::lock_timeout(call))?;
     let hash = of(&db.view(), call.given.int("rev"))?;
+    // Not an error, because comparing hashes is how one finds out what a damaged backup still holds.
+    if let Checksum::Mismatch(_) = checksum::verify_path(Path::new(&path))? {
+        cobra::advice::hint(format!(
+            "{path} does not match its sha256 checksum; this is the hash of a damaged snapshot"
+        ));
+    }
     let row = |title, n: String| (title, n.clone(), n);
     crate::print(
         format,
@@ -92,7 +99,7 @@ fn counts(record: &Record, at: i64, compacted: i64, kept: &HashMap<Bytes, (i64, 
 fn compact_revision(view: &View) -> Result<i64, Exit> {
     let mut newest = -1;
     for name in [&b"scheduledCompactRev"[..], b"finishedCompactRev"] {
-        let stored = view.get(b"meta", name).map_err(file::failed)?.unwrap_or_default();
+        let stored = view.get(b"meta", name).map_err(file::failed_in(view.path()))?.unwrap_or_default();
         if let Some(main) = stored.get(..8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes) {
             newest = newest.max(main);
         }

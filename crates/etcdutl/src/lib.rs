@@ -11,6 +11,7 @@
 
 mod auth;
 mod bbolt;
+mod checksum;
 mod cluster;
 mod defrag;
 pub mod documents;
@@ -95,7 +96,7 @@ const COMMANDS: &[Command] = &[
             },
             Command {
                 usage: "status <filename>",
-                short: "Prints hash, revision, keys and size of a snapshot file",
+                short: "Verifies a snapshot file and prints its hash, revision, keys and size",
                 run: Some(snapshot_status),
                 ..Command::EMPTY
             },
@@ -146,6 +147,7 @@ pub(crate) enum Format {
 impl Format {
     /// From `--write-out`.
     pub fn from_flags(given: &Parsed) -> Result<Format, Exit> {
+        cobra::advice::set_output_format(given.text("write-out"));
         match given.text("write-out") {
             "simple" => Ok(Format::Simple),
             "fields" => Ok(Format::Fields),

@@ -87,7 +87,8 @@ fn short(version: Version) -> String {
 
 /// The version whose servers left the database: the field, or 3.5 where there is none.
 fn present(view: &View) -> Result<Version, Exit> {
-    let stored = |name: &[u8]| view.get(META, name).map_err(file::failed).map(Option::unwrap_or_default);
+    let stored =
+        |name: &[u8]| view.get(META, name).map_err(file::failed_in(view.path())).map(Option::unwrap_or_default);
     if let Some(version) = std::str::from_utf8(&stored(STORAGE_VERSION)?).ok().and_then(Version::parse) {
         return Ok(version);
     }
@@ -190,14 +191,14 @@ fn force(db: &Db, target: Version, why: &str) -> Result<(), Exit> {
 
 /// Sets the field, or clears it for 3.5. Durable when this returns.
 fn store(db: &Db, version: Version) -> Result<(), Exit> {
-    let mut tx = db.begin().map_err(file::failed)?;
+    let mut tx = db.begin().map_err(file::failed_in(db.path()))?;
     if version > OLDEST {
         let text = version.to_string();
-        tx.put(META, STORAGE_VERSION.into(), text.into(), Fill::Half).map_err(file::failed)?;
+        tx.put(META, STORAGE_VERSION.into(), text.into(), Fill::Half).map_err(file::failed_in(db.path()))?;
     } else {
-        tx.delete(META, STORAGE_VERSION).map_err(file::failed)?;
+        tx.delete(META, STORAGE_VERSION).map_err(file::failed_in(db.path()))?;
     }
-    tx.commit().map_err(file::failed)
+    tx.commit().map_err(file::failed_in(db.path()))
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@
 //! The file's checksum is proved before anything is made, so a refused restore leaves nothing behind. A restore that lets
 //! revisions go back says so.
 
+use crate::checksum::{self, Checksum};
 use crate::cluster::{self, Cluster};
 use crate::{file, log, membership, status};
 use api::pb::etcdserverpb::Metadata;
@@ -19,7 +20,6 @@ use cobra::{Call, Exit, Flag, Kind, tell};
 use disk::RealDisk;
 use go::log_string;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
 use std::fs::{File, OpenOptions};
 use std::io::{Read, Seek as _, SeekFrom, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -28,10 +28,6 @@ use std::time::Duration;
 use wal::snap::Snapshotter;
 use wal::{Wal, WalOptions, WalSnapshot};
 
-/// Bytes of a SHA-256 at the end of the file.
-const SUM_BYTES: u64 = 32;
-/// Databases are multiples of this, so a checksum shows in the size.
-const SECTOR_BYTES: u64 = 512;
 const COPY_BYTES: usize = 1 << 20;
 
 /// Flags of `snapshot restore`.
@@ -204,37 +200,21 @@ fn verified(plan: &Plan) -> Result<(File, u64), Exit> {
     let text = |what: &str, e: &std::io::Error| Exit::error(format!("{what} {shown}: {}", go::os_text(e)));
     let mut source = File::open(&plan.source).map_err(|e| text("open", &e))?;
     let size = source.metadata().map_err(|e| text("stat", &e))?.len();
-    if size < SUM_BYTES {
+    if size < checksum::BYTES {
         return Err(Exit::error(format!("seek {shown}: invalid argument")));
     }
-    let has_sum = size % SECTOR_BYTES == SUM_BYTES;
+    let has_sum = checksum::is_present(size);
     if !has_sum && !plan.skip_hash_check {
         return Err(Exit::error("snapshot missing hash but --skip-hash-check=false"));
     }
-    let size = if has_sum { size - SUM_BYTES } else { size };
-    if has_sum && !plan.skip_hash_check {
-        let mut sum = Sha256::new();
-        each_piece(&mut source, size, |piece| {
-            sum.update(piece);
-            Ok(())
-        })
-        .map_err(|e| text("read", &e))?;
-        let mut stored = [0; SUM_BYTES as usize];
-        source.read_exact(&mut stored).map_err(|e| text("read", &e))?;
-        let computed = sum.finalize();
-        if computed.as_slice() != stored {
-            let (stored, computed) = (numbers(&stored), numbers(&computed));
-            return Err(Exit::error(format!("expected sha256 {stored}, got {computed}")));
-        }
+    let size = if has_sum { size - checksum::BYTES } else { size };
+    if !plan.skip_hash_check
+        && let Checksum::Mismatch(error) = checksum::verify(&source).map_err(|e| text("read", &e))?
+    {
+        return Err(Exit::error(error));
     }
     source.seek(SeekFrom::Start(0)).map_err(|e| text("seek", &e))?;
     Ok((source, size))
-}
-
-/// `[1 2 3]`.
-fn numbers(bytes: &[u8]) -> String {
-    let texts: Vec<String> = bytes.iter().map(u8::to_string).collect();
-    format!("[{}]", texts.join(" "))
 }
 
 fn each_piece(source: &mut File, size: u64, mut each: impl FnMut(&[u8]) -> std::io::Result<()>) -> std::io::Result<()> {
@@ -259,17 +239,17 @@ fn copy(source: &mut File, size: u64, target: &Path) -> std::io::Result<()> {
 fn change_database(plan: &Plan, path: &Path) -> Result<i64, Exit> {
     let db = file::open(path, false, Duration::ZERO)?;
     let newest = status::records(&db.view())?.try_fold(0, |_, record| record.map(|r| r.main))?;
-    let mut tx = db.begin().map_err(file::failed)?;
+    let mut tx = db.begin().map_err(file::failed_in(path))?;
     log::info("schema/membership.go:125", "Trimming membership information from the backend...", &[]);
     for bucket in ["members", "members_removed"] {
-        tx.delete_bucket(bucket.as_bytes()).map_err(file::failed)?;
-        tx.create_bucket(bucket.as_bytes()).map_err(file::failed)?;
+        tx.delete_bucket(bucket.as_bytes()).map_err(file::failed_in(path))?;
+        tx.create_bucket(bucket.as_bytes()).map_err(file::failed_in(path))?;
     }
     for bucket in ["key", "meta"] {
-        tx.create_bucket(bucket.as_bytes()).map_err(file::failed)?;
+        tx.create_bucket(bucket.as_bytes()).map_err(file::failed_in(path))?;
     }
     let mut put = |bucket: &str, key: Bytes, value: Bytes| {
-        tx.put(bucket.as_bytes(), key, value, Fill::Half).map_err(file::failed)
+        tx.put(bucket.as_bytes(), key, value, Fill::Half).map_err(file::failed_in(path))
     };
     if plan.bump > 0 {
         let raised = raise(newest, plan.bump)?;
@@ -294,7 +274,7 @@ fn change_database(plan: &Plan, path: &Path) -> Result<i64, Exit> {
     let count = plan.cluster.members.len() as u64;
     put("meta", Bytes::from_static(b"consistent_index"), Bytes::copy_from_slice(&count.to_be_bytes()))?;
     put("meta", Bytes::from_static(b"term"), Bytes::copy_from_slice(&1u64.to_be_bytes()))?;
-    tx.commit().map_err(file::failed)?;
+    tx.commit().map_err(file::failed_in(path))?;
     Ok(newest)
 }
 

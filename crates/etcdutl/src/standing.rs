@@ -137,14 +137,14 @@ impl Standing {
 
 /// A number in the bucket `meta`; 0 where there is none.
 fn number(view: &View, name: &[u8]) -> Result<u64, Exit> {
-    let stored = view.get(b"meta", name).map_err(file::failed)?.unwrap_or_default();
+    let stored = view.get(b"meta", name).map_err(file::failed_in(view.path()))?.unwrap_or_default();
     Ok(stored.get(..8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 
 fn members(view: &View) -> Result<BTreeMap<u64, Member>, Exit> {
     let mut members = BTreeMap::new();
-    for pair in view.range(b"members", Bound::Unbounded, Bound::Unbounded).map_err(file::failed)? {
-        let (_, json) = pair.map_err(file::failed)?;
+    for pair in view.range(b"members", Bound::Unbounded, Bound::Unbounded).map_err(file::failed_in(view.path()))? {
+        let (_, json) = pair.map_err(file::failed_in(view.path()))?;
         let member = member_of(&json).map_err(Exit::error)?;
         members.insert(member.id, member);
     }

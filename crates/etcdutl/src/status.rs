@@ -1,5 +1,6 @@
 //! `snapshot status`: what a database file holds, and a hash of all of it.
 
+use crate::checksum::{self, Checksum};
 use crate::pages::{self, Raw};
 use crate::{bbolt, file};
 use cobra::{Call, Exit};
@@ -42,6 +43,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let db = file::open(Path::new(&path), true, file::lock_timeout(call))?;
     sound(Path::new(&path))?;
     let status = read(&db)?;
+    verify_checksum(Path::new(&path))?;
     crate::print(
         format,
         &[
@@ -54,6 +56,25 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         &["Hash", "Revision", "Keys", "Size", "Version"],
         &["hash", "revision", "totalKey", "totalSize", "version"],
     )
+}
+
+/// Fails if `snapshot restore` would refuse the file as damaged. Go's `snapshot status` does not check this.
+///
+/// A file without a checksum is accepted, because the command is also used on `member/snap/db`.
+fn verify_checksum(path: &Path) -> Result<(), Exit> {
+    let shown = path.display();
+    let problem = match checksum::verify_path(path)? {
+        Checksum::Valid => return Ok(()),
+        Checksum::Absent => {
+            cobra::advice::hint(format!(
+                "{shown} has no checksum, so only its structure was verified; `snapshot restore` needs --skip-hash-check"
+            ));
+            return Ok(());
+        }
+        Checksum::BadLength => "the checksum is missing: the file was truncated or appended to".to_owned(),
+        Checksum::Mismatch(error) => error,
+    };
+    Err(Exit::error(format!("snapshot file integrity check failed. {shown} is damaged, use another backup: {problem}")))
 }
 
 /// Everything wrong with a file's pages is told at once.
@@ -75,16 +96,16 @@ pub fn read(db: &Db) -> Result<Status, Exit> {
     db.check().map_err(|e| Exit::error(format!("snapshot file integrity check failed. 1 errors found.\n{e}")))?;
     let view = db.view();
     let mut hash = 0;
-    for name in view.buckets().map_err(file::failed)? {
+    for name in view.buckets().map_err(file::failed_in(view.path()))? {
         hash = crc32c::crc32c_append(hash, &name);
-        for pair in view.range(&name, Bound::Unbounded, Bound::Unbounded).map_err(file::failed)? {
-            let (key, value) = pair.map_err(file::failed)?;
+        for pair in view.range(&name, Bound::Unbounded, Bound::Unbounded).map_err(file::failed_in(view.path()))? {
+            let (key, value) = pair.map_err(file::failed_in(view.path()))?;
             hash = crc32c::crc32c_append(hash, &key);
             hash = crc32c::crc32c_append(hash, &value);
         }
     }
     let (revision, total_key) = keys(&view)?;
-    let version = view.get(b"meta", b"storageVersion").map_err(file::failed)?.unwrap_or_default();
+    let version = view.get(b"meta", b"storageVersion").map_err(file::failed_in(view.path()))?.unwrap_or_default();
     let version = String::from_utf8_lossy(&version).into_owned();
     Ok(Status { hash, revision, total_key, total_size: view.size(), version })
 }
@@ -122,8 +143,8 @@ pub struct Record {
 /// # Errors
 /// A page that can't be read; each record may fail too.
 pub fn records(view: &View) -> Result<impl Iterator<Item = Result<Record, Exit>>, Exit> {
-    let range = view.range(KEY_BUCKET, Bound::Unbounded, Bound::Unbounded).map_err(file::failed)?;
-    Ok(range.map(|pair| record(pair.map_err(file::failed)?)))
+    let range = view.range(KEY_BUCKET, Bound::Unbounded, Bound::Unbounded).map_err(file::failed_in(view.path()))?;
+    Ok(range.map(|pair| record(pair.map_err(file::failed_in(view.path()))?)))
 }
 
 /// `main u64 BE | '_' | sub u64 BE`, and `t` behind a tombstone's; the value is a `KeyValue`.

@@ -190,6 +190,7 @@ pub fn told(said: Said) -> Said {
             || ["go.etcd.io/", "github.com/", "main.", "runtime."].iter().any(|p| line.starts_with(p))
     };
     let lines = said.err.lines().filter(|line| !line.contains("bbolt") && !line.starts_with("WARNING: "));
+    let lines = lines.filter(|line| !line.starts_with(HINT));
     let lines = lines.filter(|line| !is_trace(line)).map(|line| {
         let (stamp, rest) = line.split_once('\t').unwrap_or(("", line));
         if stamp.ends_with('Z') { rest.to_owned() } else { line.to_owned() }

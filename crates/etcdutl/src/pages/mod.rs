@@ -218,7 +218,11 @@ impl Raw {
     /// No such file, locked for longer than that, or no database.
     pub fn locked(path: &Path, patience: Duration) -> Result<Raw, Exit> {
         let raw = Raw::bare(path)?;
-        let lock = || raw.file.try_lock(LockKind::FlockShared).map_err(Exit::error);
+        let lock = || {
+            raw.file
+                .try_lock(LockKind::FlockShared)
+                .map_err(|e| Exit::error(format!("lock {}: {}", path.display(), go::os_text(&e))))
+        };
         if !file::wait_for(patience, lock)? {
             return Err(file::locked(path));
         }
