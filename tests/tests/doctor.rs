@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tools::{HINT, ask, our_etcdctl, until, words};
+use tools::{HINT, ask, our_etcdctl, our_etcdutl, until, words};
 
 /// More than a machine that stands still for a while needs.
 const PATIENT: &str = "--command-timeout=20s";
@@ -142,6 +142,61 @@ fn members_of_an_even_cluster_with_a_learner_and_one_that_never_started_are_foun
         let all = findings(&seen);
         assert!(all.iter().any(|finding| finding.starts_with("critical unstarted ")), "{seen:#}");
         assert!(all.contains(&"warning size ".to_owned()), "a learner is no voter: {seen:#}");
+    });
+}
+
+#[test]
+fn members_restored_without_their_names_are_found() {
+    let folder = TempDir::new("doctor-restored");
+    let source = Launch::new(&our_etcd(), &folder.join("source")).start();
+    done(folder.path(), &format!("--endpoints={} {PATIENT} snapshot save backup.db", source.client_url()));
+    let servers = ["m1", "m2", "m3"].map(|name| {
+        let restore = words(&format!("snapshot restore backup.db --data-dir {name}"));
+        assert_eq!(ask(&our_etcdutl(), folder.path(), &[], &restore, b"").code, Some(0));
+        Launch::new(&our_etcd(), &folder.join(name)).start()
+    });
+    let flags = format!("--endpoints={}", servers.each_ref().map(|server| server.client_url()).join(","));
+    let seen = assert_findings(folder.path(), &flags, &["critical duplicate-id ", "note size "]);
+    assert_eq!(seen["members"].as_array().expect("members").len(), 3, "{seen:#}");
+    // Two addresses of one server are not a finding.
+    let flags = format!("--endpoints={},localhost:{}", source.client_url(), source.launch().client_port);
+    assert_findings(folder.path(), &flags, &["note size "]);
+}
+
+#[test]
+fn stale_member_listed_first_does_not_speak_for_the_cluster() {
+    net::run(None, async {
+        let folder = TempDir::for_cluster("doctor-stale");
+        let mut seats = Seats::found(&[our_etcd(), our_etcd(), our_etcd()], folder.path(), &[]);
+        seats.agree().await;
+        let stale = seats.url(0);
+        // m1 is cut off and keeps the old member list, while m2 goes on as a cluster of one on other ports.
+        seats.kill(2);
+        seats.stop(1);
+        let moved = Launch::new(&our_etcd(), &seats.launch(1).data_dir.clone());
+        let current = moved.with_flags(&["--force-new-cluster"]).start();
+        let flags = format!("--endpoints={stale},{}", current.client_url());
+        let seen = assert_findings(folder.path(), &flags, &[&format!("critical unlisted {stale}"), "note size "]);
+        assert!(!seen.to_string().contains("etcdutl recover"), "{seen:#}");
+    });
+}
+
+#[test]
+fn only_the_diverged_member_is_blamed() {
+    net::run(None, async {
+        let folder = TempDir::for_cluster("doctor-diverged");
+        let mut seats = Seats::found(&[our_etcd(), our_etcd(), our_etcd()], folder.path(), &[]);
+        seats.put_soon(0, "planted-key").await;
+        seats.agree().await;
+        seats.stop(1);
+        let db = seats.launch(1).data_dir.join("member/snap/db");
+        let mut bytes = std::fs::read(&db).expect("a database");
+        while let Some(at) = bytes.windows(11).position(|window| window == b"planted-key") {
+            bytes[at] = b'P';
+        }
+        std::fs::write(&db, bytes).expect("a database");
+        seats.start(1);
+        assert_findings(folder.path(), &format!("--endpoints={}", seats.url(0)), &["critical hash m2"]);
     });
 }
 

@@ -270,10 +270,11 @@ const CHECK: Command = Command {
             usage: "doctor [options]",
             short: "Asks every member and tells what is wrong, or soon will be, and what to do",
             long: "Asks every member and tells what is wrong, or soon will be, and what to do.\n\nIt asks the members that \
-                   the cluster lists and the endpoints that were given, for as long as --command-timeout at most, and \
+                   the cluster lists and the endpoints that were given, and \
                    compares versions, clocks (of HTTP answers, to the second), data (HashKV at one revision), revisions, \
                    raft indexes, sizes and quotas; it looks at alarms, certificates, learners, the number of voters, \
-                   history that nobody compacts, and at the latencies of disks and network in /metrics.\n\nFindings are \
+                   history that nobody compacts, and at the latencies of disks and network in /metrics.\n\nUnless \
+                   --command-timeout is set, it waits for hashes longer the larger the database is.\n\nFindings are \
                    ranked: critical, warning, note. The exit code is 1 if one is critical. Formats: simple, json.",
             is_ours: true,
             run: Some(doctor::run),

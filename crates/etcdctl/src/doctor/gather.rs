@@ -1,4 +1,4 @@
-//! Asks. Three rounds, all members of a round at once, each with its share of the time.
+//! Collects the facts that the doctor judges. Each round queries all endpoints concurrently and has a share of the timeout.
 
 use super::{Examined, Hash, Member, State, Web};
 use crate::globals::Ctl;
@@ -15,36 +15,62 @@ const ROUND_TRIPS: usize = 3;
 const OBSERVATIONS_MIN: f64 = 20.0;
 /// Endpoints that are asked at most: a cluster has seven members, each with an address or two.
 const ENDPOINTS_MAX: usize = 64;
+/// Slowest hashing that the doctor waits for by default, in bytes per second: a throttled member on a slow disk.
+const HASH_BYTES_PER_SECOND: u64 = 2_000_000;
 /// Cause and cure, as a hint has them.
 const ELSEWHERE: &str = "its advertised client URL leads to another member; give each member --advertise-client-urls of its own, \
                          and meanwhile name all their addresses: --endpoints=HOST1:2379,HOST2:2379";
 
-/// Everything, within the command's time.
+/// Examines the cluster.
 pub async fn examine(ctl: &Ctl) -> Examined {
+    let started = Instant::now();
     let share = ctl.timeout() / 10;
-    let listed = list(ctl, share).await;
-    let members = ask_all(ctl, listed.as_deref(), share).await;
-    let mut examined = Examined { members, is_listed: listed.is_some(), alarms: None, unhashed: None };
-    let has_leader = examined.members.iter().any(|m| m.state.as_ref().is_ok_and(|state| state.leader != 0));
-    // Alarms are asked for through the log: without a leader nobody answers, and that is found elsewhere.
-    let alarms = async { if has_leader { active_alarms(&ctl.client.with_timeout(share * 2)).await } else { None } };
-    (examined.alarms, ()) = tokio::join!(alarms, compare(ctl, &mut examined, share * 2));
+    let members = members(ctl).await;
+    let is_listed = members.iter().any(|member| member.is_listed);
+    let mut examined = Examined { members, is_listed, ..Examined::default() };
+    // Listing alarms goes through consensus, so only a member with a leader can do it.
+    let with_leader = examined.members.iter().filter(|m| m.state.as_ref().is_ok_and(|state| state.leader != 0));
+    let client = with_leader.min_by_key(|m| !m.is_listed).map(|m| ctl.client.only(&m.endpoint).with_timeout(share * 2));
+    let alarms = async { active_alarms(&client?).await };
+    let left = ctl.timeout().saturating_sub(started.elapsed()).max(share);
+    (examined.alarms, ()) = tokio::join!(alarms, compare(ctl, &mut examined, left));
     examined
 }
 
-/// The members and what they say, without alarms and hashes.
+/// Returns the members and the given endpoints with their status, without alarms and hashes.
 pub async fn members(ctl: &Ctl) -> Vec<Member> {
+    let started = Instant::now();
     let share = ctl.timeout() / 10;
-    let listed = list(ctl, share).await;
-    ask_all(ctl, listed.as_deref(), share).await
+    let given = newest_given_list(ctl, share).await;
+    let members = ask_all(ctl, given.as_deref(), share).await;
+    // All given endpoints may be stale, while one of the members that they list is current.
+    match newest_list(members.iter().filter_map(|member| Some((member.id, member.state.as_ref().ok()?)))) {
+        Some(newest) if Some(&newest) != given.as_ref() => {
+            ask_all(ctl, Some(&newest), share.min(ctl.timeout().saturating_sub(started.elapsed()) / 5)).await
+        }
+        _ => members,
+    }
 }
 
-async fn list(ctl: &Ctl, share: Duration) -> Option<Vec<pb::Member>> {
-    let client = ctl.client.with_timeout(share * 3);
-    let asking = client.member_list(pb::MemberListRequest { linearizable: false });
-    let mut listed = unless_failed(&ctl.asked, ctl.client.endpoints(), asking).await?.ok()?.members;
-    listed.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
-    Some(listed)
+/// Returns the newest member list that any of the given endpoints has.
+async fn newest_given_list(ctl: &Ctl, share: Duration) -> Option<Vec<pb::Member>> {
+    let mut asking = tokio::task::JoinSet::new();
+    for (n, endpoint) in ctl.client.endpoints().iter().take(ENDPOINTS_MAX).cloned().enumerate() {
+        let (client, asked) = (ctl.client.only(&endpoint).with_timeout(share * 3), ctl.asked.clone());
+        asking.spawn(async move { (n, unless_failed(&asked, &[endpoint], status(&client)).await.flatten()) });
+    }
+    let mut answers = asking.join_all().await;
+    answers.sort_by_key(|(n, _)| *n);
+    newest_list(answers.iter().filter_map(|(_, answer)| answer.as_ref().map(|(id, _, state)| (*id, state))))
+}
+
+/// Returns the member list of the most current server: one that has a leader and is in its own list, then the one that
+/// has applied most. Of equals, the first wins.
+fn newest_list<'a>(servers: impl Iterator<Item = (u64, &'a State)>) -> Option<Vec<pb::Member>> {
+    let rank = |(id, state): &(u64, &State)| {
+        std::cmp::Reverse((state.leader != 0, state.members.iter().any(|member| member.id == *id), state.applied))
+    };
+    servers.filter(|(_, state)| !state.members.is_empty()).min_by_key(rank).map(|(_, state)| state.members.clone())
 }
 
 async fn active_alarms(client: &Client) -> Option<Vec<(String, u64)>> {
@@ -90,12 +116,13 @@ async fn ask_all(ctl: &Ctl, listed: Option<&[pb::Member]>, share: Duration) -> V
     merged(answers.into_iter().map(|(_, member)| member))
 }
 
-/// Each member once. An endpoint that turns out to be a listed member's is that member's second address.
+/// Returns each server once. An endpoint with a known member ID is that member's second address, unless it is provably
+/// another process.
 fn merged(answers: impl Iterator<Item = Member>) -> Vec<Member> {
     let mut members: Vec<Member> = Vec::new();
     for member in answers {
-        let twin = members.iter_mut().find(|other| member.id != 0 && other.id == member.id);
-        match twin {
+        let is_twin = |other: &&mut Member| member.id != 0 && other.id == member.id && !are_distinct(other, &member);
+        match members.iter_mut().find(is_twin) {
             // Its advertised address does not work from here, this one does.
             Some(twin) if twin.state.is_err() && member.state.is_ok() => {
                 *twin = Member { name: twin.name.clone(), is_listed: true, is_learner: twin.is_learner, ..member };
@@ -105,6 +132,25 @@ fn merged(answers: impl Iterator<Item = Member>) -> Vec<Member> {
         }
     }
     members
+}
+
+/// Returns whether two endpoints that report the same member ID are different processes.
+///
+/// Members that were restored from one snapshot with the same flags have equal IDs, revisions and hashes. They differ in
+/// the name and client URLs that each has published, or else in their start time.
+fn are_distinct(a: &Member, b: &Member) -> bool {
+    fn differ<T: PartialEq>(a: Option<T>, b: Option<T>) -> bool {
+        a.zip(b).is_some_and(|(a, b)| a != b)
+    }
+    let cluster = |m: &Member| m.state.as_ref().ok().map(|state| state.cluster);
+    let record = |m: &Member| m.state.as_ref().ok()?.members.iter().find(|own| own.id == m.id).cloned();
+    let started = |m: &Member| {
+        let metrics = &m.web.as_ref().ok().filter(|_| m.state.is_ok())?.metrics;
+        // Behind a load balancer, the metrics may be another member's.
+        metrics.label("etcd_server_id", "server_id").filter(|id| *id == format!("{:x}", m.id))?;
+        metrics.sum("process_start_time_seconds")
+    };
+    differ(cluster(a), cluster(b)) || differ(record(a), record(b)) || differ(started(a), started(b))
 }
 
 async fn ask(member: Member, client: &Client, asked: &Asked, share: Duration) -> Member {
@@ -163,6 +209,12 @@ async fn status(client: &Client) -> Option<(u64, bool, State)> {
         last = client.status(pb::StatusRequest {}).await.ok()?;
         round_trip = round_trip.min(start.elapsed());
     }
+    let mut members = match last.is_learner {
+        // Learners refuse the request.
+        true => Vec::new(),
+        false => client.member_list(pb::MemberListRequest { linearizable: false }).await.unwrap_or_default().members,
+    };
+    members.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     let header = last.header.unwrap_or_default();
     let downgrade = last.downgrade_info.filter(|info| info.enabled).map(|info| info.target_version);
     let state = State {
@@ -179,6 +231,7 @@ async fn status(client: &Client) -> Option<(u64, bool, State)> {
         quota: last.db_size_quota,
         errors: last.errors,
         downgrade,
+        members,
         round_trip,
     };
     Some((header.member_id, last.is_learner, state))
@@ -229,27 +282,38 @@ fn days_to(end: SystemTime) -> i64 {
     }
 }
 
-/// The hash of all voters that answer, at the newest revision that all of them have.
-async fn compare(ctl: &Ctl, examined: &mut Examined, time: Duration) {
-    let is_asked = |member: &Member| member.state.is_ok() && !member.is_learner;
-    let revisions =
-        examined.members.iter().filter(|member| is_asked(member)).filter_map(|member| member.state.as_ref().ok());
-    let Some(revision) = revisions.map(|state| state.revision).min() else { return };
+/// Returns how long to wait for the hash of a database of `size` bytes, when `left` remains of the command's timeout.
+///
+/// Hashing reads the whole database, so the default timeout grows with it. A timeout that the user set is kept.
+fn hash_timeout(left: Duration, is_timeout_given: bool, size: i64) -> Duration {
+    let extra = if is_timeout_given { 0 } else { u64::try_from(size).unwrap_or(0) / HASH_BYTES_PER_SECOND };
+    left.saturating_add(Duration::from_secs(extra))
+}
+
+/// Fetches the hash of every voter that responds, at the newest revision that all of them have.
+async fn compare(ctl: &Ctl, examined: &mut Examined, left: Duration) {
+    let voters =
+        examined.members.iter().enumerate().filter(|(_, m)| !m.is_learner && (m.is_listed || !examined.is_listed));
+    let voters: Vec<(usize, &State)> = voters.filter_map(|(n, m)| Some((n, m.state.as_ref().ok()?))).collect();
+    // The others may already have compacted the revision of a member that is cut off from the leader.
+    let revision = |connected: bool| {
+        voters.iter().filter(|(_, state)| (state.leader != 0) == connected).map(|(_, state)| state.revision).min()
+    };
+    let Some(revision) = revision(true).or_else(|| revision(false)) else { return };
     let mut asking = tokio::task::JoinSet::new();
-    for (n, member) in examined.members.iter().enumerate().filter(|(_, member)| is_asked(member)) {
-        let client = ctl.client.only(&member.endpoint).with_timeout(time);
+    for (n, state) in voters {
+        let timeout = hash_timeout(left, ctl.is_timeout_given(), state.size);
+        let client = ctl.client.only(&examined.members[n].endpoint).with_timeout(timeout);
         asking.spawn(async move { (n, client.hash_kv(pb::HashKvRequest { revision }).await) });
     }
-    while let Some(answer) = asking.join_next().await {
+    let mut answers = asking.join_all().await;
+    answers.sort_by_key(|(n, _)| *n);
+    for (n, answer) in answers {
         match answer {
-            Ok((n, Ok(hash))) => {
-                let hash = Hash { hash: hash.hash, revision: hash.hash_revision, compacted: hash.compact_revision };
-                examined.members[n].hash = Some(hash);
+            Ok(hash) => {
+                examined.members[n].hash = Some(Hash { hash: hash.hash, revision, compacted: hash.compact_revision });
             }
-            Ok((n, Err(e))) => {
-                examined.unhashed = Some(format!("{} did not answer with its hash: {e}", examined.members[n].shown()));
-            }
-            Err(e) => examined.unhashed = Some(e.to_string()),
+            Err(e) => examined.unhashed.push(format!("{} did not return its hash ({e})", examined.members[n].shown())),
         }
     }
 }
@@ -312,6 +376,28 @@ mod tests {
         let here = ask(&["c:1".into()], &[2, 2, 2, 3]);
         assert_eq!(shown(&here)[2], (3, "m3".into(), true));
         assert!(here.len() == 3 && here[2].endpoint == "c:1" && here[2].is_listed, "{here:?}");
+    }
+
+    #[test]
+    fn hash_timeout_grows_with_the_database_unless_the_user_set_one() {
+        let left = Duration::from_secs(4);
+        assert_eq!(hash_timeout(left, false, 20_000), left);
+        assert_eq!(hash_timeout(left, false, 800_000_000), Duration::from_secs(404));
+        assert_eq!(hash_timeout(left, true, 800_000_000), left);
+    }
+
+    #[test]
+    fn servers_with_one_id_and_one_url_are_told_apart_by_start_time() {
+        let server = |endpoint: &str, metrics_of: &str, started: u64| {
+            let page =
+                format!("etcd_server_id{{server_id=\"{metrics_of}\"}} 1\nprocess_start_time_seconds {started}\n");
+            let web = Ok(Web { metrics: Metrics::parse(&page), ..Web::default() });
+            Member { id: 10, endpoint: endpoint.into(), state: Ok(State::default()), web, ..Member::default() }
+        };
+        let count = |second| merged([server("a:1", "a", 100), second].into_iter()).len();
+        assert_eq!(count(server("b:1", "a", 101)), 2);
+        assert_eq!(count(server("b:1", "a", 100)), 1, "a second address of the same process");
+        assert_eq!(count(server("b:1", "b", 101)), 1, "a load balancer that served another member's metrics");
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::Severity::{self, Critical, Note, Warning};
 use super::{Examined, Finding, Member, State};
 use crate::hints;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// More voters than this cost writes more than they save (etcd's own advice).
 const VOTERS_MAX: usize = 7;
@@ -34,6 +34,7 @@ const ROUND_TRIP_S: f64 = 0.1;
 /// All findings, the worst first; of one severity in the order of the members.
 pub fn judge(seen: &Examined) -> Vec<Finding> {
     let mut findings = Vec::new();
+    identities(seen, &mut findings);
     quorum(seen, &mut findings);
     alarms(seen, &mut findings);
     for member in &seen.members {
@@ -45,6 +46,7 @@ pub fn judge(seen: &Examined) -> Vec<Finding> {
         page(member, &mut findings);
     }
     agreement(seen, &mut findings);
+    hashes(seen, &mut findings);
     shape(seen, &mut findings);
     history(seen, &mut findings);
     findings.sort_by_key(|finding| finding.severity);
@@ -88,8 +90,46 @@ fn clusters(seen: &Examined) -> BTreeSet<u64> {
     states(seen).map(|(_, state)| state.cluster).collect()
 }
 
-const QUORUM_CURE: &str =
-    "start the members that are down; if they are gone for good: stop this one, and etcdutl recover --help";
+fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
+    members.into_iter().map(Member::shown).collect::<Vec<_>>().join(", ")
+}
+
+/// Remedy for a lost quorum. It names no survivor, because only their WALs show which one has the most data.
+const QUORUM_CURE: &str = "start the members that are down; only if they are gone for good, stop all remaining members and pass all \
+                           their data directories to etcdutl recover, which picks the newest";
+
+/// Finds servers that share a member ID, and servers that the cluster does not list.
+fn identities(seen: &Examined, findings: &mut Vec<Finding>) {
+    let listed_cluster = states(seen).find(|(member, _)| member.is_listed).map(|(_, state)| state.cluster);
+    let mut by_id: BTreeMap<(u64, u64), Vec<&Member>> = BTreeMap::new();
+    for (member, state) in states(seen) {
+        by_id.entry((state.cluster, member.id)).or_default().push(member);
+    }
+    for ((cluster, id), servers) in by_id {
+        match servers[..] {
+            [member] if !member.is_listed && Some(cluster) == listed_cluster => {
+                let found = format!("it runs as member {id:x}, which the cluster no longer lists: its data is stale");
+                let cure = "stop it and take it out of all endpoint lists; do not recover from its data directory";
+                findings.push(member.finds(Critical, "unlisted", found, cure));
+            }
+            [_] => {}
+            _ => {
+                let endpoints: Vec<&str> = servers.iter().map(|member| member.endpoint.as_str()).collect();
+                let found = format!(
+                    "{} are separate servers with the same member ID {id:x}: they do not replicate to each other",
+                    endpoints.join(", ")
+                );
+                let cure = "stop them all, save a snapshot of the one whose data you want, and restore it for each member with \
+                            its own --name and --initial-advertise-peer-urls and a common --initial-cluster";
+                findings.push(of_cluster(Critical, "duplicate-id", found, cure));
+            }
+        }
+    }
+    if !seen.is_listed && states(seen).next().is_some() {
+        let found = "no endpoint returned the member list, so quorum and cluster size were not checked";
+        findings.push(of_cluster(Warning, "members", found, "run the check again, with a longer --command-timeout"));
+    }
+}
 
 /// Whether it answers nobody for want of a leader: its page says so to everybody.
 fn is_mute(member: &Member) -> bool {
@@ -100,7 +140,8 @@ fn is_mute(member: &Member) -> bool {
 /// Whether writes are possible at all. Voters that can't be reached from here may reach one another.
 fn quorum(seen: &Examined, findings: &mut Vec<Finding>) {
     let (all, up) = (voters(seen).count(), voters(seen).filter(|member| member.state.is_ok()).count());
-    let leaders: BTreeSet<u64> = states(seen).map(|(_, state)| state.leader).filter(|leader| *leader != 0).collect();
+    let current = || states(seen).filter(|(member, _)| member.is_listed || !seen.is_listed);
+    let leaders: BTreeSet<u64> = current().map(|(_, state)| state.leader).filter(|leader| *leader != 0).collect();
     let mute: Vec<String> = seen.members.iter().filter(|member| is_mute(member)).map(Member::shown).collect();
     if states(seen).next().is_none() && !mute.is_empty() {
         let found = format!(
@@ -125,6 +166,11 @@ fn quorum(seen: &Examined, findings: &mut Vec<Finding>) {
     } else if leaders.len() > 1 && clusters(seen).len() == 1 {
         let cure = "ask again; if it stays so, look at the network between the members";
         findings.push(of_cluster(Warning, "leader", "members follow different leaders: an election is going on", cure));
+    }
+    for (member, _) in current().filter(|(_, state)| state.leader == 0 && !leaders.is_empty()) {
+        let found = "it has no leader although other members do: it is cut off, and its data is stale";
+        let cure = "run the check again; if this persists, check its log and the network to its peer URLs";
+        findings.push(member.finds(Critical, "leader", found, cure));
     }
 }
 
@@ -162,12 +208,8 @@ fn answers(member: &Member, findings: &mut Vec<Finding>) {
     }
     if member.is_listed && member.name.is_empty() {
         let cure = format!("start it, or remove it: etcdctl member remove {:x}", member.id);
-        findings.push(member.finds(
-            Critical,
-            "unstarted",
-            "it was added and never started, and counts for quorum",
-            cure,
-        ));
+        let effect = if member.is_learner { "" } else { ", and counts for quorum" };
+        findings.push(member.finds(Critical, "unstarted", format!("it was added and never started{effect}"), cure));
         return;
     }
     // A hint has both, with a semicolon between them.
@@ -233,7 +275,9 @@ fn page(member: &Member, findings: &mut Vec<Finding>) {
         Ok(web) => web,
         Err(why) => {
             if member.state.is_ok() {
-                let found = format!("its metrics and clock can't be read ({why}): disk and network were not looked at");
+                let found = format!(
+                    "/metrics is unavailable ({why}), so its disk, network, clock and certificate were not checked"
+                );
                 let cure = "let this host ask /metrics at its client URL";
                 findings.push(member.finds(Note, "metrics", found, cure));
             }
@@ -296,26 +340,49 @@ fn agreement(seen: &Examined, findings: &mut Vec<Finding>) {
         let cure = "exchange the programs one by one, or etcdctl downgrade cancel";
         findings.push(of_cluster(Note, "downgrade", format!("a downgrade to {target} is enabled"), cure));
     }
-    let all = seen.members.iter().filter_map(|member| member.hash.map(|hash| (hash.compacted, hash.hash, member)));
-    let all: Vec<_> = all.collect();
-    // Hashes cover what is behind the compacted revision: those of one are compared.
-    for (compacted, hash, member) in &all {
-        let Some((_, _, other)) =
-            all.iter().find(|(c, h, _)| c == compacted && h != hash).filter(|_| clusters.len() == 1)
-        else {
+}
+
+/// Compares the voters' hashes, and blames a member only if a quorum of the others agrees.
+fn hashes(seen: &Examined, findings: &mut Vec<Finding>) {
+    if clusters(seen).len() > 1 {
+        return;
+    }
+    // A hash covers the revisions after the compact revision, so only hashes with equal ones are comparable.
+    let mut groups: BTreeMap<i64, BTreeMap<u32, Vec<&Member>>> = BTreeMap::new();
+    for (member, hash) in seen.members.iter().filter_map(|member| Some((member, member.hash?))) {
+        groups.entry(hash.compacted).or_default().entry(hash.hash).or_default().push(member);
+    }
+    let quorum = voters(seen).count().max(groups.values().flat_map(BTreeMap::values).map(Vec::len).sum()) / 2 + 1;
+    for by_hash in groups.values().filter(|by_hash| by_hash.len() > 1) {
+        let Some((good, majority)) = by_hash.iter().find(|(_, members)| members.len() >= quorum) else {
+            let sides: Vec<String> =
+                by_hash.iter().map(|(hash, m)| format!("{hash} on {}", names(m.clone()))).collect();
+            let found = format!("members hold different data, and no quorum agrees: hash {}", sides.join("; hash "));
+            let cure = "save a snapshot of each member and compare their keys before you replace any of them";
+            findings.push(of_cluster(Critical, "hash", found, cure));
             continue;
         };
-        let found = format!("its data is not that of {} (hash {hash:x} at one revision)", other.shown());
-        let cure = "find the odd one out with etcdctl endpoint hashkv; remove that member, clear its data directory, add it again";
-        findings.push(member.finds(Critical, "hash", found, cure));
+        for (hash, members) in by_hash.iter().filter(|(hash, _)| *hash != good) {
+            for member in members {
+                let found =
+                    format!("its data differs from that of {} (hash {hash}, not {good})", names(majority.clone()));
+                let cure = format!("etcdctl member remove {:x}, clear its data directory, and add it again", member.id);
+                findings.push(member.finds(Critical, "hash", found, cure));
+            }
+        }
     }
-    if let Some(why) = &seen.unhashed {
-        findings.push(of_cluster(
-            Note,
-            "hash",
-            format!("data was not compared: {why}"),
-            "ask again; with users, as root",
-        ));
+    let mut skipped = seen.unhashed.clone();
+    if groups.len() > 1 {
+        let group = |(revision, by_hash): (&i64, &BTreeMap<u32, Vec<&Member>>)| {
+            format!("{revision} on {}", names(by_hash.values().flatten().copied()))
+        };
+        skipped.push(format!("compact revisions differ ({})", groups.iter().map(group).collect::<Vec<_>>().join("; ")));
+    }
+    if !skipped.is_empty() {
+        let found = format!("not all members' data was compared: {}", skipped.join("; "));
+        let cure =
+            "run the check again; use root if auth is enabled, and a longer --command-timeout if hashing timed out";
+        findings.push(of_cluster(Warning, "hash", found, cure));
     }
 }
 
@@ -503,13 +570,11 @@ mod tests {
     fn members_that_differ_are_told_from_members_that_compact_at_other_times() {
         let mut seen = cluster(3);
         seen.members[1].hash = Some(Hash { hash: 8, revision: 500, compacted: 2 });
-        assert_eq!(found(&seen), []);
+        assert_eq!(found(&seen), one(Warning, "hash", ""), "m2 could not be compared");
         seen.members[1].hash = Some(Hash { hash: 8, revision: 500, compacted: 1 });
-        let all = found(&seen);
-        assert!(
-            all.iter().all(|(severity, check, _)| (*severity, *check) == (Critical, "hash")) && all.len() == 3,
-            "{all:?}"
-        );
+        assert_eq!(found(&seen), one(Critical, "hash", "m2"), "only the minority is blamed");
+        seen.members[2].hash = Some(Hash { hash: 7, revision: 500, compacted: 1 });
+        assert_eq!(found(&seen), one(Critical, "hash", ""), "without a quorum no member is blamed");
         let mut seen = cluster(3);
         seen.members[0].state.as_mut().unwrap().version = "3.6.0".into();
         assert_eq!(found(&seen), one(Note, "version", ""));
@@ -518,6 +583,22 @@ mod tests {
         let first = seen.members[0].state.as_mut().unwrap();
         (first.index, first.applied) = (90_000, 90_000);
         assert_eq!(found(&seen), [one(Critical, "cluster", ""), one(Note, "version", "")].concat());
+    }
+
+    #[test]
+    fn checks_that_did_not_run_are_warnings() {
+        let mut seen = cluster(3);
+        (seen.members[2].hash, seen.unhashed) = (None, vec!["m3 did not return its hash".into()]);
+        assert_eq!(found(&seen), one(Warning, "hash", ""));
+        let unlisted = Member { is_listed: false, ..member(1) };
+        assert_eq!(found(&Examined { members: vec![unlisted], ..Examined::default() }), one(Warning, "members", ""));
+    }
+
+    #[test]
+    fn member_without_a_leader_in_a_working_cluster_is_critical() {
+        let mut seen = cluster(3);
+        seen.members[2].state.as_mut().unwrap().leader = 0;
+        assert_eq!(found(&seen), one(Critical, "leader", "m3"));
     }
 
     #[test]

@@ -1,14 +1,12 @@
-//! `check doctor`: asks every member and says what is wrong, or soon will be, and what to do about it.
+//! `check doctor`: examines every member, and reports present and upcoming problems with their remedies.
 //!
 //! ```text
-//! ask: member list ─► Status, alarms, /metrics of each member ─► HashKV of all at one revision      (gather)
-//!                       ▼
-//! judge: Examined (plain values) ─► findings, ranked                                                (judge)
-//!                       ▼
-//! show: lines, or JSON                                                                              (show)
+//! gather: newest member list ─► Status, /metrics of each member ─► alarms; HashKV of all voters at one revision
+//! judge:  Examined (plain values) ─► findings, most severe first
+//! show:   text or JSON
 //! ```
-//! Members that the list names are asked, and the endpoints that were given: the list is the answering member's own, so that it
-//! needs no leader. All of it ends within `--command-timeout`; what did not answer by then counts as silent.
+//! Member lists are read without a leader, so each may be stale; the newest one decides who is a member. A check that
+//! could not run is itself a finding.
 
 mod gather;
 mod judge;
@@ -20,6 +18,7 @@ use crate::globals::Ctl;
 use crate::hints;
 use crate::metrics::Metrics;
 use crate::output::Format;
+use api::pb::etcdserverpb as pb;
 use cobra::{Call, Exit, print};
 use std::time::Duration;
 
@@ -70,6 +69,8 @@ pub struct State {
     pub quota: i64,
     pub errors: Vec<String>,
     pub downgrade: Option<String>,
+    /// The members as this server knows them; empty if it did not list them.
+    pub members: Vec<pb::Member>,
     /// The quickest of some answers.
     pub round_trip: Duration,
 }
@@ -106,8 +107,8 @@ pub struct Examined {
     pub is_listed: bool,
     /// Alarms: which, and the id of the member that raised it. They are asked for through the log; `None`: it did not answer.
     pub alarms: Option<Vec<(String, u64)>>,
-    /// Why hashes were not compared.
-    pub unhashed: Option<String>,
+    /// For each voter that did not return its hash, the reason.
+    pub unhashed: Vec<String>,
 }
 
 /// How bad it is; the worst first.
