@@ -40,7 +40,7 @@ fn defragment(path: &Path, patience: Duration) -> Result<(), Exit> {
     let shown = ("path", log_string(&path.display().to_string()));
     let (size, used) = (db.size(), db.in_use_bytes());
     let fields: Vec<_> = [shown.clone()].into_iter().chain(sizes(&db)).collect();
-    log::info("backend/backend.go:532", "defragmenting", &fields);
+    log::info("backend/backend.go:537", "defragmenting", &fields);
     let temporary = temporary(path);
     // A container's processes have the same number each time: one that was killed may have left it. The database is locked.
     if let Err(e) = std::fs::remove_file(&temporary)
@@ -76,7 +76,7 @@ fn defragment(path: &Path, patience: Duration) -> Result<(), Exit> {
         used_text,
         took,
     ];
-    log::info("backend/backend.go:602", "finished defragmenting directory", &fields);
+    log::info("backend/backend.go:612", "finished defragmenting directory", &fields);
     Ok(())
 }
 

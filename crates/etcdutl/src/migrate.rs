@@ -204,7 +204,8 @@ fn store(db: &Db, version: Version) -> Result<(), Exit> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::pb::etcdserverpb::DowngradeVersionTestRequest;
+    use api::pb::etcdserverpb::{DowngradeVersionTestRequest, InternalRaftRequest};
+    use prost::Message as _;
 
     #[test]
     fn target_versions_are_read_as_go_reads_them() {
