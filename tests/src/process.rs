@@ -495,10 +495,12 @@ fn wait_for_exit(child: &mut Child, patience: Duration) -> Option<ExitStatus> {
     None
 }
 
-/// A test's outcome must not depend on ETCD_* or ETCDCTL_* variables of the caller.
+/// A test's outcome must not depend on the caller's ETCD_*, ETCDCTL_* or proxy variables.
 pub(crate) fn without_etcd_variables(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("ETCD") {
+        let is_proxy = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"].iter().any(|proxy| name.eq_ignore_ascii_case(proxy));
+        let is_set_by_test = command.get_envs().any(|(set, _)| set == name);
+        if name.to_string_lossy().starts_with("ETCD") || (is_proxy && !is_set_by_test) {
             command.env_remove(name);
         }
     }

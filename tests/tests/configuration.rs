@@ -561,6 +561,10 @@ fn ports_are_shared_where_both_say_so() {
 fn memory_is_locked_or_the_member_says_why_not() {
     let folder = TempDir::new("mlock");
     match Launch::new(&our_etcd(), &folder.join("data")).with_flags(&["--memory-mlock"]).try_start() {
+        // Under a finite RLIMIT_MEMLOCK the member starts, as Go's does.
+        Ok(server) if server.log().contains("continuing without --memory-mlock") => {
+            assert!(server.log().contains("LimitMEMLOCK"), "{}", server.log());
+        }
         Ok(server) => {
             let status = fs::read_to_string(format!("/proc/{}/status", server.pid())).expect("it runs");
             let locked = status.lines().find_map(|line| line.strip_prefix("VmLck:")).expect("Linux tells it");
@@ -569,6 +573,7 @@ fn memory_is_locked_or_the_member_says_why_not() {
         Err(refusal) => {
             assert_eq!(refusal.code, Some(1), "{refusal}");
             assert!(refusal.log.contains("cannot lock memory") && refusal.log.contains("LimitMEMLOCK"), "{refusal}");
+            assert!(!refusal.log.contains("bytes may be locked"), "a limit must not prevent the start: {refusal}");
         }
     }
 }

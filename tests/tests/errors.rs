@@ -9,6 +9,8 @@ const PAGE: &str = "docs/errors.md";
 const CRATES: [&str; 5] = ["etcd", "server", "store", "wal", "bolt"];
 /// Where a start is refused for what it was told.
 const REFUSALS: [&str; 2] = ["crates/etcd/src/driver/join", "crates/etcd/src/config"];
+/// The URL parser, whose errors end a start too.
+const URLS: [&str; 2] = ["crates/go/src/url.rs", "crates/go/src/member_url.rs"];
 /// … by whoever logs.
 const LOGGING: &str = "crates/etcd/src/logging";
 const PROXIES: [&str; 2] = ["crates/etcd/src/proxy", "crates/etcd/src/gateway"];
@@ -97,7 +99,8 @@ fn fatal_texts() -> BTreeSet<String> {
         texts.extend(literals_below(&format!("crates/{name}/src"), &["Fatal::new(", "Error::Fatal("]));
     }
     let joining = source("crates/etcd/src/driver/join.rs");
-    for path in REFUSALS.iter().flat_map(|folder| rust_files(&source(folder))).chain([joining]) {
+    for path in REFUSALS.iter().flat_map(|folder| rust_files(&source(folder))).chain([joining]).chain(URLS.map(source))
+    {
         let text = std::fs::read_to_string(&path).expect("a source can be read");
         let is_tests = path.ends_with("tests.rs");
         let calls = [

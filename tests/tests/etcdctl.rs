@@ -3,6 +3,7 @@
 //!
 //! Each tool has a server of its own, so that lines that change something find the same state; both servers are ours.
 
+mod dialing;
 mod tools;
 
 use oxetcd_tests::certs::{Authority, Wish};

@@ -8,6 +8,32 @@
 //! ```
 //! Rules: the tool costs less CPU a request than the server (`wire`, `skim`); every answer is checked and every error
 //! counted; in an open loop times count from when a request was due.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe"))]
+
+/// Like `print!`, but a closed pipe ends the process by SIGPIPE, and any other failure with exit code 1.
+macro_rules! out {
+    ($($arguments:tt)*) => {
+        if cobra::print(format!($($arguments)*)).is_err() {
+            cobra::tell("Error: cannot write to standard output");
+            std::process::exit(1);
+        }
+    };
+}
+
+/// Like `println!`; see `out!`.
+macro_rules! outln {
+    ($($arguments:tt)*) => { out!("{}\n", format_args!($($arguments)*)) };
+}
+
+/// Like `eprint!`, but a closed pipe ends the process by SIGPIPE.
+macro_rules! err {
+    ($($arguments:tt)*) => { cobra::tell_bare(format!($($arguments)*)) };
+}
+
+/// Like `eprintln!`; see `err!`.
+macro_rules! errln {
+    ($($arguments:tt)*) => { cobra::tell(format!($($arguments)*)) };
+}
 
 pub mod affinity;
 pub mod commands;

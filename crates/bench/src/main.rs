@@ -17,7 +17,7 @@ fn main() -> ExitCode {
     match words {
         Ok(words) => bench::commands::run(&words),
         Err(word) => {
-            eprintln!("Error: argument {word:?} is not UTF-8");
+            cobra::tell(format!("Error: argument {word:?} is not UTF-8"));
             ExitCode::from(255)
         }
     }

@@ -28,9 +28,9 @@ fn draw(total: Option<u64>, seen: &AtomicU64, ended: &Receiver<()>) {
     let start = Instant::now();
     while ended.recv_timeout(REDRAW) == Err(RecvTimeoutError::Timeout) {
         let count = seen.load(Ordering::Relaxed);
-        eprint!("{CLEAR}{}", line(count, total, count as f64 / start.elapsed().as_secs_f64()));
+        err!("{CLEAR}{}", line(count, total, count as f64 / start.elapsed().as_secs_f64()));
     }
-    eprint!("{CLEAR}");
+    err!("{CLEAR}");
 }
 
 /// etcd's bar. Without a total only the count and the rate are known.

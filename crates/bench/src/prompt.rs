@@ -13,12 +13,12 @@ const DELETE: u8 = 127;
 
 /// Asks on stderr and reads a line of standard input.
 pub fn password() -> io::Result<String> {
-    eprint!("Password: ");
+    err!("Password: ");
     io::stderr().flush()?;
     let hidden = Hidden::new();
     let line = typed(io::stdin().lock());
     if hidden.is_some() {
-        eprintln!();
+        err!("\n");
     }
     line
 }

@@ -127,7 +127,8 @@ impl Client {
     pub async fn connect(config: Config) -> Result<Client, Error> {
         let (client, dial_timeout) = (Client::new(&config)?, config.dial_timeout);
         if config.token.is_none() {
-            client.with_timeout(dial_timeout).authenticate().await?;
+            let deadline = (!dial_timeout.is_zero()).then(|| Instant::now() + dial_timeout);
+            Client { deadline, ..client.clone() }.authenticate().await?;
         }
         Ok(client)
     }
@@ -219,7 +220,7 @@ impl Client {
     }
 
     pub(crate) fn dial_timeout(&self) -> Duration {
-        self.pool.config().dial_timeout
+        crate::dial::attempt_timeout(self.pool.config(), false)
     }
 
     /// The endpoints it was set up with.

@@ -20,11 +20,13 @@ pub struct Config {
     /// Files and rules of TLS. Without, TLS is spoken where a scheme asks for it only, and the operating system's
     /// authorities are trusted.
     pub tls: Option<tls::Settings>,
-    /// How long one connection may take to come up.
+    /// Time limit for the initial login and for the first attempt to connect to an endpoint. Zero means no limit on
+    /// the login. If this is zero, and after an attempt has timed out, attempts get at least 20 s, as in grpc-go.
     pub dial_timeout: Duration,
-    /// Pings on an idle connection; `None`: no pings. Not below 10 s, as in gRPC.
+    /// Interval between pings on an idle connection, raised to at least 10 s as in grpc-go. `None` or zero disables
+    /// pings.
     pub keepalive_time: Option<Duration>,
-    /// How long the answer to a ping may take before the connection counts as broken.
+    /// How long the answer to a ping may take before the connection counts as broken. Zero means 20 s, as in grpc-go.
     pub keepalive_timeout: Duration,
     /// Pings also while nothing is asked.
     pub keepalive_idle: bool,
@@ -94,10 +96,13 @@ pub enum Demand {
 impl Demand {
     /// Reads an endpoint's scheme by clientv3's rules (`endpoint.RequiresCredentials`).
     pub fn of(endpoint: &str) -> Demand {
-        if endpoint.starts_with("https://") || endpoint.starts_with("unixs:") {
-            return Demand::Tls;
+        let scheme = endpoint.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
+        match scheme.as_deref() {
+            _ if endpoint.starts_with("unixs:") => Demand::Tls,
+            Some("https") => Demand::Tls,
+            Some("http") => Demand::Plain,
+            _ => Demand::Either,
         }
-        if endpoint.starts_with("http://") { Demand::Plain } else { Demand::Either }
     }
 }
 
@@ -107,11 +112,12 @@ impl Address {
         if let Some(path) = endpoint.strip_prefix("unix:").or_else(|| endpoint.strip_prefix("unixs:")) {
             return Address::Unix(path.strip_prefix("//").unwrap_or(path).to_owned());
         }
-        let bare = match endpoint.strip_prefix("http://").or_else(|| endpoint.strip_prefix("https://")) {
-            Some(rest) => rest.split('/').next().unwrap_or_default(),
-            None => endpoint,
+        let Some((_, rest)) = endpoint.split_once("://").filter(|_| Demand::of(endpoint) != Demand::Either) else {
+            return Address::Tcp(endpoint.to_owned());
         };
-        Address::Tcp(bare.to_owned())
+        // Go rejects `https://[127.0.0.1]:2379` since 1.25, but kubeadm's older probes use that form.
+        let lenient = |_| rest.split('/').next().unwrap_or_default().to_owned();
+        Address::Tcp(go::Url::parse(endpoint).map_or_else(lenient, |url| url.host))
     }
 
     /// The text without its scheme, as gRPC names the target.
@@ -121,26 +127,20 @@ impl Address {
         }
     }
 
-    /// `host:port` as it is dialled: Go takes any host in brackets (kubeadm's old probes ask `https://[127.0.0.1]:2379`), the
-    /// resolver here only IPv6 addresses.
-    pub fn dialled(authority: &str) -> std::borrow::Cow<'_, str> {
-        match authority.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            Some((host, port)) if !host.contains(':') => format!("{host}{port}").into(),
-            _ => authority.into(),
+    /// Returns what clientv3 sends as `:authority`: `host:port`, or the last path segment of a socket file.
+    pub(crate) fn http_authority(&self) -> &str {
+        match self {
+            Address::Tcp(text) => text,
+            Address::Unix(path) => path.rsplit('/').next().unwrap_or_default(),
         }
     }
 
-    /// Whose certificate the server has to show: the host; of a socket file its name, both without a port.
+    /// Returns the name that the server's certificate must be valid for: the host, or the file name of a socket,
+    /// without port and zone.
     pub fn server_name(&self) -> &str {
-        let name = match self {
-            Address::Tcp(text) => text,
-            Address::Unix(path) => path.rsplit('/').next().unwrap_or_default(),
-        };
-        let host = match name.rsplit_once(':') {
-            Some((host, _)) if !host.contains(':') || host.ends_with(']') => host,
-            _ => name,
-        };
-        host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
+        let name = self.http_authority();
+        let host = go::split_host_port(name).map_or(name, |(host, _)| host);
+        go::without_zone(host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host))
     }
 }
 
@@ -171,6 +171,9 @@ mod tests {
             ("http://a:1/path", Tcp("a:1".into()), Demand::Plain, "a"),
             ("https://a:1/path", Tcp("a:1".into()), Demand::Tls, "a"),
             ("https://[::1]:1", Tcp("[::1]:1".into()), Demand::Tls, "::1"),
+            ("HTTPS://u@a:1?q", Tcp("a:1".into()), Demand::Tls, "a"),
+            ("https://[fe80::1%25eth0]:1", Tcp("[fe80::1%eth0]:1".into()), Demand::Tls, "fe80::1"),
+            ("https://[127.0.0.1]:2379/", Tcp("[127.0.0.1]:2379".into()), Demand::Tls, "127.0.0.1"),
             ("unix:///run/etcd.sock", Unix("/run/etcd.sock".into()), Demand::Either, "etcd.sock"),
             ("unix:etcd.sock", Unix("etcd.sock".into()), Demand::Either, "etcd.sock"),
             ("unixs://localhost:1", Unix("localhost:1".into()), Demand::Tls, "localhost"),
@@ -180,19 +183,5 @@ mod tests {
             assert_eq!(Demand::of(text), demand, "{text}");
             assert_eq!(address.server_name(), name, "{text}");
         }
-    }
-
-    #[test]
-    fn brackets_are_for_whoever_wants_them() {
-        for (given, dialled) in [
-            ("[127.0.0.1]:2379", "127.0.0.1:2379"),
-            ("[etcd.example]:1", "etcd.example:1"),
-            ("[::1]:2379", "[::1]:2379"),
-            ("127.0.0.1:2379", "127.0.0.1:2379"),
-            ("[a", "[a"),
-        ] {
-            assert_eq!(Address::dialled(given), dialled);
-        }
-        assert_eq!(Tcp("[127.0.0.1]:2379".into()).server_name(), "127.0.0.1");
     }
 }

@@ -10,6 +10,7 @@ use hyper_util::rt::TokioIo;
 use rustix::net::sockopt;
 use std::future::{Ready, ready};
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,6 +23,12 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 /// gRPC raises shorter intervals between pings to this, because servers punish more.
 const KEEPALIVE_MIN: Duration = Duration::from_secs(10);
+/// grpc-go's `defaultClientKeepaliveTimeout`.
+const KEEPALIVE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
+/// grpc-go gives every connection attempt at least this long, whatever the dial timeout (`minConnectTimeout`).
+const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(20);
+/// grpc-go's DNS resolver uses this port for a proxy that has none, whatever its scheme.
+const PROXY_PORT_DEFAULT: &str = "443";
 /// A connection that says nothing for so long is asked whether it is still there.
 const IDLE: Duration = Duration::from_secs(60);
 /// Receive windows: a large answer must not wait for window updates at each 64 KiB.
@@ -114,25 +121,42 @@ impl Link {
     }
 }
 
-/// Connects, with TLS where `secure` is given, and waits for the server's first word.
+/// Returns the time limit of a connection attempt. The first attempt gets the dial timeout, so that a dead endpoint is
+/// reported quickly. Once one has timed out the limit is grpc-go's, so that a slow endpoint is still reached.
+pub fn attempt_timeout(config: &Config, has_timed_out: bool) -> Duration {
+    match config.dial_timeout {
+        timeout if timeout.is_zero() || has_timed_out => timeout.max(CONNECT_TIMEOUT_MIN),
+        timeout => timeout,
+    }
+}
+
+/// Connects, with TLS if `secure` is given, and waits for the server's HTTP/2 preface, all within `timeout`.
 ///
 /// # Errors
-/// Go's text of the failure, as gRPC wraps it, and what was found.
-pub async fn dial(name: &str, config: &Config, secure: Option<&tls::Client>) -> Result<Link, Undialled> {
-    let (address, end) = (&Address::parse(name), tokio::time::Instant::now() + config.dial_timeout);
-    let connect = open(address, secure);
+/// Go's text of the failure, as gRPC wraps it, and its cause.
+pub async fn dial(
+    name: &str,
+    config: &Config,
+    secure: Option<&tls::Client>,
+    timeout: Duration,
+) -> Result<Link, Undialled> {
+    let (address, end) = (&Address::parse(name), tokio::time::Instant::now() + timeout);
+    // grpc-go uses no proxy for any endpoint if the first one is exempt.
+    let first = config.endpoints.first().map(|first| Address::parse(first));
+    let may_proxy = !matches!(&first, Some(Address::Tcp(first)) if proxy_for(first).is_none());
+    let connect = open(address, secure, may_proxy);
     let (stream, peer, local) = match tokio::time::timeout_at(end, connect).await {
         Ok(outcome) => outcome?,
         Err(_) => {
             let text = format!("{DIALING}{}: i/o timeout", dial_text(address));
-            return Err(Undialled { text, cause: Cause::DialTimeout(config.dial_timeout) });
+            return Err(Undialled { text, cause: Cause::DialTimeout(timeout) });
         }
     };
     let (first, heard) = oneshot::channel();
     let lost = Arc::new(AtomicBool::new(false));
     let io = TokioIo::new(Heard { inner: stream, first: Some(first), lost: lost.clone() });
     let other = |text: String| Undialled { cause: Cause::Other(text.clone()), text };
-    let connected = endpoint(address, config).map_err(other)?.connect_with_connector(Once(Some(io))).await;
+    let connected = endpoint(address, config).connect_with_connector(Once(Some(io))).await;
     let channel = connected.map_err(|e| other(e.to_string()))?;
     let lacking = match tokio::time::timeout_at(end, heard).await {
         Ok(Ok(Ok(None))) => {
@@ -146,33 +170,83 @@ pub async fn dial(name: &str, config: &Config, secure: Option<&tls::Client>) -> 
         // The connection was given up before it was read from, since writing failed.
         Ok(Err(_)) => (format!("{NO_PREFACE}write: broken pipe"), Cause::Closed),
         Err(_) => {
-            let waited = go::format_duration(config.dial_timeout);
+            let waited = go::format_duration(timeout);
             let text = format!("{NO_PREFACE}read {local}->{peer}: no answer within {waited}");
-            (text, Cause::Mute(config.dial_timeout))
+            (text, Cause::Mute(timeout))
         }
     };
     Err(Undialled { text: lacking.0, cause: lacking.1 })
 }
 
-fn endpoint(address: &Address, config: &Config) -> Result<Endpoint, String> {
-    let uri = match address {
-        Address::Tcp(host) => format!("http://{}", Address::dialled(host)),
-        Address::Unix(_) => "http://localhost".to_owned(),
+fn endpoint(address: &Address, config: &Config) -> Endpoint {
+    let authority = match go::split_host_port(address.http_authority()) {
+        Some((host, port)) => go::join_host_port(go::without_zone(host), port),
+        None => address.http_authority().to_owned(),
     };
-    let endpoint = Endpoint::from_shared(uri)
-        .map_err(|e| format!("{DIALING}{}: {e}", dial_text(address)))?
+    // The name of a socket file may contain characters that an authority cannot.
+    let uri = Uri::builder().scheme("http").authority(authority).path_and_query("/").build();
+    let endpoint = Endpoint::from(uri.unwrap_or_else(|_| Uri::from_static("http://localhost")))
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-    Ok(match config.keepalive_time {
-        Some(interval) => endpoint
-            .http2_keep_alive_interval(interval.max(KEEPALIVE_MIN))
-            .keep_alive_timeout(config.keepalive_timeout)
+    match keepalive(config) {
+        Some((interval, timeout)) => endpoint
+            .http2_keep_alive_interval(interval)
+            .keep_alive_timeout(timeout)
             .keep_alive_while_idle(config.keepalive_idle),
         None => endpoint,
+    }
+}
+
+/// Returns the ping interval and timeout, or `None` if pings are disabled.
+fn keepalive(config: &Config) -> Option<(Duration, Duration)> {
+    let interval = config.keepalive_time.filter(|interval| !interval.is_zero())?;
+    let timeout = Some(config.keepalive_timeout).filter(|timeout| !timeout.is_zero());
+    Some((interval.max(KEEPALIVE_MIN), timeout.unwrap_or(KEEPALIVE_TIMEOUT_DEFAULT)))
+}
+
+/// Returns the proxy for `host:port`. grpc-go uses `HTTPS_PROXY` for plaintext connections too, and never `HTTP_PROXY`.
+fn proxy_for(authority: &str) -> Option<&'static go::Url> {
+    go::Proxies::from_env().select(true, authority)
+}
+
+/// Opens a TCP connection to `host:port` by the same route as gRPC calls, which may be a tunnel through `HTTPS_PROXY`.
+///
+/// # Errors
+/// The host cannot be resolved or reached, or the proxy refused the tunnel.
+pub async fn connect_tcp(authority: &str) -> io::Result<TcpStream> {
+    match proxy_for(authority) {
+        Some(proxy) => tunnel(proxy, authority).await,
+        None => tls::dial(resolve(authority).await?, None).await,
+    }
+}
+
+/// Resolves `host:port`. As in Go, any host may be in brackets and an empty host is this machine.
+async fn resolve(authority: &str) -> io::Result<Vec<SocketAddr>> {
+    let address = go::split_host_port(authority).and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
+    Ok(match address {
+        Some(("", port)) => tokio::net::lookup_host(("localhost", port)).await?.collect(),
+        Some((host, port)) => tokio::net::lookup_host((go::resolvable(host), port)).await?.collect(),
+        None => tokio::net::lookup_host(authority).await?.collect(),
     })
 }
 
-async fn open(address: &Address, secure: Option<&tls::Client>) -> Result<(Box<dyn Bytes>, String, String), Undialled> {
+async fn tunnel(proxy: &go::Url, authority: &str) -> io::Result<TcpStream> {
+    let (host, port) = proxy.host_and_port();
+    let address = go::join_host_port(host, if port.is_empty() { PROXY_PORT_DEFAULT } else { port });
+    let connect = async {
+        let mut stream = tls::dial(resolve(&address).await?, None).await?;
+        tls::http_connect(&mut stream, proxy, authority).await.map(|()| stream)
+    };
+    connect.await.map_err(|e| {
+        io::Error::other(format!("proxy {address} from HTTPS_PROXY: {}; NO_PROXY exempts a host", go_text(&e)))
+    })
+}
+
+async fn open(
+    address: &Address,
+    secure: Option<&tls::Client>,
+    may_proxy: bool,
+) -> Result<(Box<dyn Bytes>, String, String), Undialled> {
     let failed = |cause: Cause, e: &io::Error| Undialled {
         text: format!("{DIALING}{}: {}", dial_text(address), go_text(e)),
         cause,
@@ -180,13 +254,16 @@ async fn open(address: &Address, secure: Option<&tls::Client>) -> Result<(Box<dy
     let unconnected = |e: io::Error| failed(Cause::of_connect(&e), &e);
     match address {
         Address::Tcp(host) => {
-            let host = Address::dialled(host);
-            let found = tokio::net::lookup_host(host.as_ref()).await;
-            let found: Vec<_> = found.map_err(|e| failed(Cause::Unresolved(e.to_string()), &e))?.collect();
-            let stream = tls::dial(found, None).await.map_err(unconnected)?;
+            let stream = match proxy_for(host).filter(|_| may_proxy) {
+                Some(proxy) => tunnel(proxy, host).await.map_err(|e| failed(Cause::Other(e.to_string()), &e))?,
+                None => {
+                    let found = resolve(host).await.map_err(|e| failed(Cause::Unresolved(e.to_string()), &e))?;
+                    tls::dial(found, None).await.map_err(unconnected)?
+                }
+            };
             stream.set_nodelay(true).map_err(unconnected)?;
             notice_silence(&stream).map_err(unconnected)?;
-            let name = |a: io::Result<std::net::SocketAddr>| a.map(|a| a.to_string()).unwrap_or_default();
+            let name = |a: io::Result<SocketAddr>| a.map(|a| a.to_string()).unwrap_or_default();
             let (peer, local) = (name(stream.peer_addr()), name(stream.local_addr()));
             Ok((secured(stream, address, secure).await?, peer, local))
         }
@@ -267,5 +344,37 @@ impl tower_service::Service<Uri> for Once {
 
     fn call(&mut self, _: Uri) -> Self::Future {
         ready(self.0.take().ok_or(Spent))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn zero_keepalive_settings_follow_grpc_go() {
+        let seconds = Duration::from_secs;
+        let pings = |interval, timeout| {
+            let (keepalive_time, keepalive_timeout) = (Some(seconds(interval)), seconds(timeout));
+            keepalive(&Config { keepalive_time, keepalive_timeout, ..Config::default() })
+        };
+        assert_eq!(pings(0, 6), None);
+        assert_eq!(pings(2, 0), Some((seconds(10), seconds(20))));
+        assert_eq!(pings(11, 6), Some((seconds(11), seconds(6))));
+    }
+
+    #[test]
+    fn the_authority_is_the_one_that_clientv3_sends() {
+        for (text, authority) in [
+            ("unix:localhost:20000", "localhost:20000"),
+            ("unixs://localhost:20000", "localhost:20000"),
+            ("unix:///run/etcd.sock", "etcd.sock"),
+            ("unix:a b", "localhost"),
+            ("https://[127.0.0.1]:1", "127.0.0.1:1"),
+            ("http://[fe80::1%25eth0]:1", "[fe80::1]:1"),
+        ] {
+            let endpoint = endpoint(&Address::parse(text), &Config::default());
+            assert_eq!(endpoint.uri().authority().map(|authority| authority.as_str()), Some(authority), "{text}");
+        }
     }
 }

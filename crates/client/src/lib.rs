@@ -112,6 +112,7 @@ pub use call::{Attempt, Client, Method, Stream};
 pub use cause::{Cause, Failure, Failures};
 pub use codec::Codec;
 pub use config::{Address, Config, Demand, Observer};
+pub use dial::connect_tcp;
 pub use error::Error;
 pub use lease::KeepAlive;
 pub use leasing::{Leasing, Limits};

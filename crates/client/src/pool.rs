@@ -11,7 +11,7 @@
 
 use crate::cause::Cause;
 use crate::config::{Address, Config};
-use crate::dial::{Link, Undialled, dial};
+use crate::dial::{Link, Undialled, attempt_timeout, dial};
 use parking_lot::Mutex;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -62,6 +62,8 @@ struct State {
     backoff: Duration,
     /// Why the last attempt failed, and when.
     failure: Option<(Instant, String)>,
+    /// Whether an attempt has timed out since the last success. Later attempts then get more time.
+    has_timed_out: bool,
 }
 
 #[derive(Debug)]
@@ -172,7 +174,7 @@ impl Pool {
         for slot in self.slots().iter() {
             let state = slot.state.lock();
             if matches!(state.phase, Phase::Dialling { .. }) {
-                config.failures.note_first(&slot.endpoint, Cause::DialTimeout(config.dial_timeout));
+                config.failures.note_first(&slot.endpoint, Cause::DialTimeout(attempt_timeout(config, false)));
             }
             last = last.max(state.failure.clone());
         }
@@ -193,7 +195,7 @@ impl Slot {
         Arc::new(Slot {
             endpoint: endpoint.to_owned(),
             address: Address::parse(endpoint),
-            state: Mutex::new(State { phase: Phase::Idle, backoff: BACKOFF_MIN, failure: None }),
+            state: Mutex::new(State { phase: Phase::Idle, backoff: BACKOFF_MIN, failure: None, has_timed_out: false }),
         })
     }
 
@@ -206,7 +208,9 @@ impl Slot {
             // A task that ended without a word went with its runtime.
             Phase::Dialling { since, task } if !task.is_finished() => *since,
             _ => {
-                let task = tokio::spawn(Slot::connect(Arc::downgrade(self), self.endpoint.clone(), setup.clone()));
+                let timeout = attempt_timeout(&setup.config, state.has_timed_out);
+                let task =
+                    tokio::spawn(Slot::connect(Arc::downgrade(self), self.endpoint.clone(), setup.clone(), timeout));
                 state.phase = Phase::Dialling { since: now, task };
                 now
             }
@@ -216,23 +220,30 @@ impl Slot {
     }
 
     /// One attempt. An endpoint that nobody asks any more has nothing to tell.
-    async fn connect(slot: Weak<Slot>, endpoint: String, setup: Arc<Setup>) {
+    async fn connect(slot: Weak<Slot>, endpoint: String, setup: Arc<Setup>, timeout: Duration) {
         let dialled = match &setup.secure {
-            Ok(secure) => dial(&endpoint, &setup.config, secure.as_ref()).await,
+            Ok(secure) => dial(&endpoint, &setup.config, secure.as_ref(), timeout).await,
             Err(why) => Err(Undialled { text: why.clone(), cause: Cause::Other(why.clone()) }),
         };
         let Some(slot) = slot.upgrade() else { return };
         match dialled {
             Ok(link) => {
-                *slot.state.lock() = State { phase: Phase::Up(Arc::new(link)), backoff: BACKOFF_MIN, failure: None };
+                *slot.state.lock() = State {
+                    phase: Phase::Up(Arc::new(link)),
+                    backoff: BACKOFF_MIN,
+                    failure: None,
+                    has_timed_out: false,
+                };
             }
             Err(Undialled { text, cause }) => {
+                let timed_out = matches!(cause, Cause::DialTimeout(_) | Cause::Mute(_));
                 setup.config.failures.note(&endpoint, cause);
                 let (mut state, now) = (slot.state.lock(), Instant::now());
                 *state = State {
                     phase: Phase::Down { until: now + state.backoff },
                     backoff: (state.backoff * 2).min(BACKOFF_MAX),
                     failure: Some((now, text)),
+                    has_timed_out: state.has_timed_out || timed_out,
                 };
             }
         }

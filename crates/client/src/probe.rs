@@ -4,7 +4,7 @@ use crate::config::Address;
 use std::io;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 
 /// HTTP/2's preface and empty settings: what any client of gRPC begins with.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -71,7 +71,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 async fn connect(address: &Address) -> io::Result<Box<dyn Io>> {
     Ok(match address {
-        Address::Tcp(host) => Box::new(TcpStream::connect(Address::dialled(host).as_ref()).await?),
+        Address::Tcp(host) => Box::new(crate::connect_tcp(host).await?),
         Address::Unix(path) => Box::new(UnixStream::connect(path).await?),
     })
 }

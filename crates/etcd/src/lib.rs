@@ -1,4 +1,5 @@
 //! The server program: configuration, logging, and the driver that owns threads, queues, sockets and timers.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe"))]
 
 mod addresses;
 pub mod arch;

@@ -17,7 +17,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 ///
 /// # Errors
 /// The kernel's.
-pub fn bind(ip: IpAddr, port: u16, reuse_port: bool) -> io::Result<TcpSocket> {
+pub fn bind(mut address: SocketAddr, reuse_port: bool) -> io::Result<TcpSocket> {
+    let ip = address.ip();
     let (socket, ip) = match TcpSocket::new_v6() {
         Ok(socket) if ip.is_unspecified() => {
             sockopt::set_ipv6_v6only(&socket, false)?;
@@ -37,7 +38,9 @@ pub fn bind(ip: IpAddr, port: u16, reuse_port: bool) -> io::Result<TcpSocket> {
     sockopt::set_socket_keepalive(&socket, true)?;
     sockopt::set_tcp_keepidle(&socket, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;
-    socket.bind(SocketAddr::new(ip, port))?;
+    // This keeps the zone of an IPv6 address.
+    address.set_ip(ip);
+    socket.bind(address)?;
     Ok(socket)
 }
 
@@ -46,11 +49,11 @@ pub fn bind(ip: IpAddr, port: u16, reuse_port: bool) -> io::Result<TcpSocket> {
 /// # Errors
 /// The name has no address, or the kernel's.
 pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
-    let host = if host.is_empty() { "::" } else { host };
+    let host = if host.is_empty() { "::" } else { go::resolvable(host) };
     let found: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await?.collect();
     let address = found.iter().find(|address| address.is_ipv4()).or(found.first());
     let address = address.ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, "no such host"))?;
-    bind(address.ip(), port, false)?.listen(BACKLOG)
+    bind(*address, false)?.listen(BACKLOG)
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
 //! The `etcd` program.
+#![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe"))]
 
 use etcd::arch;
 use etcd::commands;
@@ -22,7 +23,7 @@ fn main() -> ExitCode {
         Err(word) => return misuse(&format!("argument {word:?} is not UTF-8")),
     };
     if let Err(e) = signals::take() {
-        eprintln!("etcd: cannot set signal handlers: {e}");
+        cobra::tell(format!("etcd: cannot set signal handlers: {e}"));
         return ExitCode::FAILURE;
     }
     // A variable that is not text can't be one of ours.
@@ -42,19 +43,15 @@ fn main() -> ExitCode {
     }
     #[cfg(feature = "failpoints")]
     if let Err(e) = failpoint::start() {
-        println!("{e}");
+        print(&format!("{e}\n"));
         return ExitCode::FAILURE;
     }
     let verify = take_verify(&mut env);
     match config::load(args, &env) {
-        Asked::Version => {
-            print!("{}", version());
-            ExitCode::SUCCESS
-        }
+        Asked::Version => print(&version()),
         Asked::Help => {
-            eprintln!("{}", config::USAGE);
-            print!("{}", config::flags_help());
-            ExitCode::SUCCESS
+            cobra::tell(config::USAGE);
+            print(&config::flags_help())
         }
         Asked::Misuse(text) => misuse(&text),
         Asked::Run(mut loaded) => {
@@ -86,8 +83,17 @@ fn take_verify(env: &mut Vec<(String, String)>) -> Verify {
     }
 }
 
+/// Prints to stdout. If its reader is gone, the process ends by SIGPIPE, as a Go program does.
+fn print(text: &str) -> ExitCode {
+    if cobra::print(text).is_err() {
+        cobra::tell("etcd: cannot write to standard output");
+        return ExitCode::FAILURE;
+    }
+    ExitCode::SUCCESS
+}
+
 fn misuse(text: &str) -> ExitCode {
-    eprintln!("{text}\n{}", config::USAGE);
+    cobra::tell(format!("{text}\n{}", config::USAGE));
     ExitCode::from(MISUSE)
 }
 
@@ -149,7 +155,7 @@ fn refuse(failure: Failure) -> ExitCode {
         Failure::Conflict { variable } => {
             Note::new(Level::Fatal, Failure::CONFLICT).text("environment-variable", &variable).log();
         }
-        Failure::Print(text) | Failure::Misuse(text) => eprintln!("{text}"),
+        Failure::Print(text) | Failure::Misuse(text) => cobra::tell(text),
     }
     ExitCode::FAILURE
 }
@@ -162,7 +168,7 @@ fn leave(signal: i32) -> ExitCode {
         && std::hint::black_box(option_env!("OXETCD_BUILD_COUNTS")).is_none()
         && let Err(e) = signal_hook::low_level::emulate_default_handler(signal)
     {
-        eprintln!("etcd: cannot end by signal {signal}: {e}");
+        cobra::tell(format!("etcd: cannot end by signal {signal}: {e}"));
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS

@@ -258,7 +258,7 @@ pub fn member_add(call: &mut Call) -> Result<(), Exit> {
     let name = call.arg(0);
     let is_learner = call.given.is_true("learner");
     let ctl = Ctl::open(call)?;
-    etcdutl::url::check(&urls).map_err(Exit::error)?;
+    go::MemberUrl::parse_all(&urls).map_err(Exit::error)?;
     let request = pb::MemberAddRequest { peer_ur_ls: urls, is_learner };
     let response = ctl.block_on(ctl.timed().member_add(request)).map_err(failed)?;
     ctl.display.show(Answer::MemberAdd(&response))?;
@@ -307,7 +307,7 @@ pub fn member_update(call: &mut Call) -> Result<(), Exit> {
     let id = member_id(&call.arg(0))?;
     let peer_ur_ls = peer_urls(call)?;
     let ctl = Ctl::open(call)?;
-    etcdutl::url::check(&peer_ur_ls).map_err(Exit::error)?;
+    go::MemberUrl::parse_all(&peer_ur_ls).map_err(Exit::error)?;
     let request = pb::MemberUpdateRequest { id, peer_ur_ls };
     let response = ctl.block_on(ctl.timed().member_update(request)).map_err(failed)?;
     ctl.display.show(Answer::MemberUpdate(id, &response))

@@ -24,6 +24,9 @@ const RECV_BYTES_DEFAULT: i64 = i32::MAX as i64;
 const SEND_BYTES_DEFAULT: i64 = 2 << 20;
 /// Beyond `--command-timeout`, a command that has no limit is told what is wrong.
 const SILENCE: Duration = Duration::from_secs(1);
+/// Stands for `--command-timeout=0`: ten years, which can be added to any instant without overflow. Go's `txn`, `user`
+/// and `role` commands never time out, so there must be a way to turn the limit off.
+const NO_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// The global flags. Hidden from help texts; `etcdctl options` shows them.
 pub static FLAGS: &[Flag] = &[
@@ -34,9 +37,9 @@ pub static FLAGS: &[Flag] = &[
         .offers(&["fields", "json", "protobuf", "simple", "table"])
         .hidden(),
     Flag::switch("hex", "print byte strings in hexadecimal").hidden(),
-    Flag::new("dial-timeout", Kind::Duration, "2s", "how long a connection may take").hidden(),
-    Flag::new("command-timeout", Kind::Duration, "5s", "how long a short command may take").hidden(),
-    Flag::new("keepalive-time", Kind::Duration, "2s", "interval of pings on a connection").hidden(),
+    Flag::new("dial-timeout", Kind::Duration, "2s", "how long a connection may take (0: no limit)").hidden(),
+    Flag::new("command-timeout", Kind::Duration, "5s", "how long a short command may take (0: no limit)").hidden(),
+    Flag::new("keepalive-time", Kind::Duration, "2s", "interval of pings on a connection (0: no pings)").hidden(),
     Flag::new("keepalive-timeout", Kind::Duration, "6s", "how long a ping's answer may take").hidden(),
     Flag::new("max-request-bytes", Kind::Int, "0", "largest request that is sent, bytes (0: 2 MiB)").hidden(),
     Flag::new("max-recv-bytes", Kind::Int, "0", "largest answer that is taken, bytes (0: 2 GiB)").hidden(),
@@ -136,7 +139,10 @@ impl Ctl {
             .enable_all()
             .build()
             .map_err(|e| Exit::with(2, format!("cannot start: {e}")))?;
-        let timeout = go::clamp(given.nanoseconds("command-timeout"));
+        let timeout = match go::clamp(given.nanoseconds("command-timeout")) {
+            Duration::ZERO => NO_TIMEOUT,
+            timeout => timeout,
+        };
         let lacks_password = config.user.is_none() && config.token.is_none() && !given.text("user").is_empty();
         let (command, key) = hints::command(call);
         let asked = Asked { config: config.clone(), command, key, typed, timeout, lacks_password, ..Asked::default() };

@@ -3,7 +3,7 @@
 use client::{Address, Config, Demand};
 use std::time::SystemTime;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 
 /// Largest answer that is read, bytes. A page of metrics has about 200 kB.
 const ANSWER_BYTES_MAX: u64 = 64 << 20;
@@ -37,7 +37,7 @@ pub async fn fetch(endpoint: &str, secure: Option<tls::Settings>, path: &str) ->
     let address = Address::parse(endpoint);
     match &address {
         Address::Tcp(host) => {
-            let stream = TcpStream::connect(Address::dialled(host).as_ref()).await.map_err(|e| go::os_text(&e))?;
+            let stream = client::connect_tcp(host).await.map_err(|e| go::os_text(&e))?;
             ask(stream, &address, secure, path).await
         }
         Address::Unix(file) => {

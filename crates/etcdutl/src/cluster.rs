@@ -1,6 +1,6 @@
 //! The cluster that a restore founds: members from `--initial-cluster`, their ids, and the checks of etcd.
 
-use crate::{log, url};
+use crate::log;
 use go::log_string;
 use sha1::{Digest as _, Sha1};
 use std::collections::{BTreeMap, BTreeSet};
@@ -77,7 +77,7 @@ pub fn initial_cluster(text: &str) -> Result<BTreeMap<String, Vec<String>>, Stri
         let (name, url) = part.split_once('=').unwrap_or((part, ""));
         urls.entry(name.to_owned()).or_default().push(url.to_owned());
     }
-    urls.into_iter().map(|(name, list)| Ok((name, url::sorted(&list)?))).collect()
+    urls.into_iter().map(|(name, list)| Ok((name, sorted_urls(&list)?))).collect()
 }
 
 /// Reads `url,url`, sorted.
@@ -85,8 +85,12 @@ pub fn initial_cluster(text: &str) -> Result<BTreeMap<String, Vec<String>>, Stri
 /// # Errors
 /// etcd's text for the first wrong one.
 pub fn url_list(text: &str) -> Result<Vec<String>, String> {
-    let list: Vec<String> = text.split(',').map(str::to_owned).collect();
-    url::sorted(&list)
+    sorted_urls(text.split(','))
+}
+
+/// Returns the URLs as Go prints them, sorted. Member IDs are hashes of these texts.
+fn sorted_urls(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Vec<String>, String> {
+    Ok(go::MemberUrl::parse_all(texts)?.iter().map(ToString::to_string).collect())
 }
 
 /// The checks that a member's configuration must pass before a cluster is founded with it.
@@ -154,15 +158,14 @@ fn same_addresses(a: &[String], b: &[String]) -> Result<(), String> {
 /// URLs with their hosts' addresses.
 fn resolve(urls: &[String]) -> Result<Vec<String>, String> {
     let one = |url: &String| -> Result<String, String> {
-        let (scheme, host) = url.split_once("://").unwrap_or(("", url));
-        if scheme.starts_with("unix") {
+        let parsed = go::MemberUrl::parse(url)?;
+        let (scheme, host) = (parsed.scheme_text(), parsed.authority());
+        // Go does not resolve localhost, because it may have several addresses.
+        if parsed.socket_path().is_some() || parsed.host == "localhost" {
             return Ok(url.clone());
         }
-        // As Go: a machine may call itself so by several addresses.
-        if host.starts_with("localhost:") {
-            return Ok(url.clone());
-        }
-        let address = host.to_socket_addrs().map_err(|e| format!("failed to resolve {url:?} ({e})"))?.next();
+        let found = (go::resolvable(&parsed.host), parsed.port).to_socket_addrs();
+        let address = found.map_err(|e| format!("failed to resolve {url:?} ({e})"))?.next();
         let address = address.ok_or_else(|| format!("failed to resolve {url:?} (no such host)"))?;
         log::info(
             "netutil/netutil.go:112",

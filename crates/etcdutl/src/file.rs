@@ -17,14 +17,14 @@ const CACHE_BYTES: usize = 64 << 20;
 /// What etcdctl's old spellings wait, which have no `--timeout`.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// `--timeout`; zero: for ever.
+/// Returns how long to wait for the file lock. As in bbolt, `--timeout=0` waits forever and a negative value not at all.
 pub fn lock_timeout(call: &Call) -> Duration {
     if call.given.value("timeout").is_none() {
         return LOCK_TIMEOUT;
     }
-    match go::clamp(call.given.nanoseconds("timeout")) {
-        Duration::ZERO => Duration::MAX,
-        wait => wait,
+    match call.given.nanoseconds("timeout") {
+        0 => Duration::MAX,
+        wait => go::clamp(wait),
     }
 }
 

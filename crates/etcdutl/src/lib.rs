@@ -1,7 +1,6 @@
 //! The offline tool, and what `etcdctl` shares with it.
 //!
-//! * [`table`] prints tables as Go's tools do; [`url`] reads lists of peer URLs; [`prompt`] asks for passwords, and [`terminal`]
-//!   sets the modes for that.
+//! * [`table`] prints tables as Go's tools do; [`prompt`] asks for passwords, and [`terminal`] sets the modes for that.
 //! * `status`, `hashkv`, `restore`, `defrag`, `migrate`, `recover`, `auth`, `bbolt` are the commands; [`PROGRAM`] is their table.
 //! * [`dump`] has etcd's tools for developers.
 //!
@@ -29,7 +28,6 @@ mod standing;
 mod status;
 pub mod table;
 pub mod terminal;
-pub mod url;
 mod verify;
 
 pub use restore::{FLAGS as RESTORE_FLAGS, run as snapshot_restore};

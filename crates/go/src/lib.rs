@@ -1,10 +1,16 @@
-//! Go's text forms (`strconv`, `time`, `encoding/json`, `encoding/csv`): what Go accepts our programs accept, and texts and
-//! errors are Go's, because operators' scripts hold such values and look for them.
+//! Go's text formats (`strconv`, `time`, `net/url`, `encoding/json`, `encoding/csv`). Our programs accept what Go accepts
+//! and print Go's texts and errors, because operators' scripts contain such values and match on them.
 
 mod duration;
+mod member_url;
 mod number;
+mod proxy;
 mod text;
+mod url;
 
 pub use duration::{clamp, format_duration, format_nanoseconds, parse_duration};
+pub use member_url::{MemberUrl, Scheme};
 pub use number::{NumberError, Why, parse_bool, parse_int, parse_uint};
+pub use proxy::Proxies;
 pub use text::{bytes_text, is_shown, json_string, log_string, os_text, quote, quote_all, split_csv, unquote};
+pub use url::{Url, escape_host, join_host_port, resolvable, split_host_port, without_zone};

@@ -12,6 +12,7 @@
 //! | `verify` | who is let in: chain, then allow lists and revocations |
 //! | `server` · `client` · `paced` | handshakes, and how many steps of them a thread does at a time |
 //! | `dial` | the connection below: to whichever address of a name answers first |
+//! | `tunnel` | tunnels through HTTP and SOCKS5 proxies |
 //! | `cork` | what is said at once leaves in one write, and so in as few records as can be |
 //! | `address` | whether a member's certificate is for the address that it comes from |
 //! | `self_made` | `--auto-tls` |
@@ -33,6 +34,7 @@ mod path;
 mod self_made;
 mod server;
 mod settings;
+mod tunnel;
 mod verify;
 mod words;
 mod x509;
@@ -49,5 +51,6 @@ pub use self_made::{SelfMade, self_made};
 pub use server::{Rejected, Server, ServerStream, names_shown};
 pub use settings::{Settings, Version};
 pub use tokio_rustls::rustls::pki_types::ServerName;
+pub use tunnel::{http_connect, proxy_authorization, socks5_connect};
 pub use words::{alert, time, told};
 pub use x509::{Names, Shown};

@@ -160,10 +160,16 @@ pub const VALUES: Target = Target {
 pub const URLS: Target = Target {
     name: "urls",
     covers: &[
-        "etcd/config/url.rs::parse",
-        "etcd/config/url.rs::parse_list",
-        "etcd/config/url.rs::split_scheme",
-        "etcd/config/url.rs::split_host_port",
+        "go/url.rs::parse",
+        "go/url.rs::parse_reference",
+        "go/url.rs::parse_authority",
+        "go/url.rs::parse_host",
+        "go/url.rs::split_scheme",
+        "go/url.rs::split_host_port",
+        "go/member_url.rs::parse",
+        "go/member_url.rs::parse_list",
+        "go/member_url.rs::parse_all",
+        "go/proxy.rs::parse",
         "rpc/peer/url.rs::parse",
         "rpc/peer/url.rs::parse_list",
         "client/config.rs::parse",
@@ -176,6 +182,7 @@ pub const URLS: Target = Target {
         texts(&[
             "http://127.0.0.1:2380",
             "https://[::1]:2379",
+            "http://[fe80::1%25eth0]:2380",
             "unix:///run/etcd.sock",
             "unix://localhost:20000",
             "http://user@a.example:1",
@@ -200,10 +207,14 @@ fn urls(input: &[u8]) -> bool {
     }
     if let Some(url) = named(rpc::peer::Url::parse(&text)) {
         assert_eq!(rpc::peer::Url::parse(&url.to_string()).as_ref(), Ok(&url));
-        assert!(url.address().is_none_or(|(host, _)| text.contains(host)));
+        assert!(url.address().is_none_or(|(host, _)| url.host.contains(host)));
     }
     drop(named(rpc::peer::Url::parse_list(text.split(','))));
-    assert!(text.contains(client::Address::parse(&text).authority()));
+    let address = client::Address::parse(&text);
+    assert!(address.authority().contains(address.server_name()));
+    assert!(text.contains('%') || text.contains(address.authority()));
+    assert_eq!(go::Proxies::parse(&text, &text, &text).select(true, "localhost:1"), None);
+    assert_eq!(go::Proxies::parse("", "proxy:1", &format!("{text},*")).select(true, &text), None);
     let pairs = named(config::named(&text));
     if let Some(pairs) = &pairs {
         assert_eq!(config::named(&config::pairs(pairs)).as_ref(), Ok(pairs));
@@ -306,7 +317,7 @@ pub const RESOLV_CONF: Target = Target {
 /// What endpoints' keys hold, those of other proxies too, and addresses of flags and of what DNS names.
 pub const PROXIES: Target = Target {
     name: "proxies",
-    covers: &["client/naming.rs::parse", "etcd/proxy/cluster.rs::proxy", "etcd/addresses.rs::split_host_port"],
+    covers: &["client/naming.rs::parse", "etcd/proxy/cluster.rs::proxy"],
     shape: Shape::Text(&[
         "{",
         "}",
@@ -344,7 +355,7 @@ pub const PROXIES: Target = Target {
         assert!(shown.as_ref().is_none_or(|address| address.len() <= input.len()));
         let text = String::from_utf8_lossy(input);
         let host = etcd::decoders::host_of(&text);
-        assert!(host.is_none_or(|host| text.contains(host)));
+        assert!(text.contains('%') || host.as_ref().is_none_or(|host| text.contains(host)));
         endpoint.is_some() || shown.is_some() || host.is_some()
     },
     ..EMPTY

@@ -102,7 +102,7 @@ pub fn floors(parsed: &Given) -> Done {
     let clients = clients.collect::<Result<Vec<usize>, _>>()?;
     let _awake = bind(parsed)?;
     let floors = floors::measure(&clients, true, &dir(parsed), core(parsed, "server-core"), parsed.duration("run"))?;
-    print!("{}", floors.table());
+    out!("{}", floors.table());
     write_floors(&floors, &mut json(parsed)?)
 }
 
@@ -167,7 +167,7 @@ fn floors_of(rows: &[Row], place: &Place, parsed: &Given, json: &mut Option<File
     let events = rows.iter().any(|row| matches!(row.kind, Kind::Watch { .. }));
     let run = parsed.duration("run").min(FLOOR_RUN_MAX);
     let floors = floors::measure(&clients, events, &place.dir, place.core, run)?;
-    println!("{}", floors.table());
+    outln!("{}", floors.table());
     write_floors(&floors, json)?;
     Ok(floors)
 }

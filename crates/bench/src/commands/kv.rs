@@ -99,7 +99,7 @@ pub fn range(parsed: &Given) -> Done {
     let pace = session.pace(parsed.count("rate"), 1)?;
     let outcome = session.run(parsed.count("total"), pace, Range::fixed(request, mode, None))?;
     session.perfdash("range", &outcome.lanes[0])?;
-    print!("{}", session.report(&outcome.lanes[0], outcome.elapsed));
+    out!("{}", session.report(&outcome.lanes[0], outcome.elapsed));
     Ok(())
 }
 
@@ -134,7 +134,7 @@ pub fn mixed(parsed: &Given) -> Done {
     for (name, lane) in [("Read", READS), ("Write", WRITES)] {
         let samples = &outcome.lanes[lane];
         let ops = samples.len() + samples.failed();
-        println!("Total {name} Ops: {ops}\nDetails:{}", session.report(samples, outcome.elapsed));
+        outln!("Total {name} Ops: {ops}\nDetails:{}", session.report(samples, outcome.elapsed));
     }
     Ok(())
 }
@@ -152,12 +152,12 @@ fn mixed_range(parsed: &Given) -> Result<pb::RangeRequest, Problem> {
 }
 
 fn print_consistency(serializable: bool) {
-    println!("bench with {} range", if serializable { "serializable" } else { "linearizable" });
+    outln!("bench with {} range", if serializable { "serializable" } else { "linearizable" });
 }
 
 fn print_with_line(session: &Session<'_>, operation: &str, outcome: &Outcome) -> Done {
     session.perfdash(operation, &outcome.lanes[0])?;
-    println!("{}", session.report(&outcome.lanes[0], outcome.elapsed));
+    outln!("{}", session.report(&outcome.lanes[0], outcome.elapsed));
     Ok(())
 }
 
@@ -229,7 +229,7 @@ fn compact_in_background(session: &Session<'_>, interval: Duration, delta: i64) 
         loop {
             std::thread::sleep(interval);
             if let Err(error) = compact(&target, delta) {
-                eprintln!("compaction failed: {error}");
+                errln!("compaction failed: {error}");
             }
         }
     });
@@ -248,7 +248,7 @@ fn print_hash(session: &Session<'_>) -> Done {
     let hash: pb::HashKvResponse = control.call(Rpc::HashKv, &pb::HashKvRequest::default())?;
     let took = start.elapsed();
     let size = u64::try_from(control.status()?.db_size).unwrap_or_default();
-    println!(
+    outln!(
         "HashKV Summary:\n\tHashKV: {}\n\tEndpoint: {}\n\tTime taken to get hashkv: {}\n\tDB size: {}",
         hash.hash,
         session.parsed.text("endpoints"),

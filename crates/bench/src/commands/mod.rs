@@ -187,7 +187,7 @@ pub fn run(words: &[String]) -> ExitCode {
     rest.remove(place);
     match entry.command.read(&rest) {
         Ok(parsed) if parsed.asks_for_help() => {
-            println!("{}\n\n{}", entry.command.about, entry.command.usage_text());
+            outln!("{}\n\n{}", entry.command.about, entry.command.usage_text());
             ExitCode::SUCCESS
         }
         Ok(parsed) => finish((entry.run)(&parsed), &entry.command),
@@ -219,11 +219,11 @@ fn without_command(words: &[String], root: &Command, entries: &[Entry]) -> ExitC
     match root.read(words) {
         Ok(parsed) if parsed.args.first().is_some_and(|word| word != "help") => {
             let text = format!("unknown command {:?} for {PROGRAM:?}", parsed.args[0]);
-            eprintln!("Error: {text}\nRun '{PROGRAM} --help' for usage.\n{text}");
+            errln!("Error: {text}\nRun '{PROGRAM} --help' for usage.\n{text}");
             ExitCode::from(255)
         }
         Ok(_) => {
-            println!("{}", overview(root, entries));
+            outln!("{}", overview(root, entries));
             ExitCode::SUCCESS
         }
         Err(text) => finish(Err(Problem::Usage(text)), root),
@@ -248,11 +248,11 @@ fn finish(done: Done, command: &Command) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(Problem::Usage(text)) => {
-            eprintln!("Error: {text}\n{}\n{text}", command.usage_text());
+            errln!("Error: {text}\n{}\n{text}", command.usage_text());
             ExitCode::from(255)
         }
         Err(Problem::Failed(text)) => {
-            eprintln!("{text}");
+            errln!("{text}");
             ExitCode::FAILURE
         }
     }

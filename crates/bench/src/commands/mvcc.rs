@@ -59,7 +59,7 @@ pub fn run(parsed: &Given) -> Done {
         }
     }
     let report = Report::new(&samples, start.elapsed(), parsed.is("precise"));
-    print!("{}", Report { weight: ops as f64, ..report }.text());
+    out!("{}", Report { weight: ops as f64, ..report }.text());
     if let (Some(mut file), Some(sampling)) = (processors, sampling) {
         file.write_all(&sampling.finish().map_err(Problem::Failed)?.into_profile().into_bytes())?;
     }

@@ -63,11 +63,11 @@ impl<'a> Session<'a> {
         let cost = cost(&outcome);
         let (all, rate) =
             (cost.done + cost.failed, cost.done as f64 / cost.elapsed.as_secs_f64().max(f64::MIN_POSITIVE));
-        eprintln!("{}", progress::line(all, Some(all), rate));
+        errln!("{}", progress::line(all, Some(all), rate));
         match &cost.servers {
             _ if self.servers.is_empty() => {}
-            Some(usage) => eprint!("{}", usage_text(usage, &cost)),
-            None => eprintln!("--server-pid: a server ended meanwhile: its CPU time and memory are not known"),
+            Some(usage) => err!("{}", usage_text(usage, &cost)),
+            None => errln!("--server-pid: a server ended meanwhile: its CPU time and memory are not known"),
         }
         Ok(outcome)
     }
@@ -112,7 +112,7 @@ impl<'a> Session<'a> {
     pub fn perfdash(&self, operation: &str, samples: &Samples) -> Done {
         if self.parsed.is("report-perfdash") {
             let path = perfdash::write(operation, samples)?;
-            println!("Successfully created a JSON perf report at {}", path.display());
+            outln!("Successfully created a JSON perf report at {}", path.display());
         }
         Ok(())
     }

@@ -34,7 +34,7 @@ pub fn run(parsed: &Given) -> Done {
     let pace = session.pace(parsed.count("rate"), 1)?;
     let outcome = session.run(parsed.count("total"), pace, stm)?;
     session.perfdash("stm", &outcome.lanes[0])?;
-    print!("{}", session.report(&outcome.lanes[0], outcome.elapsed));
+    out!("{}", session.report(&outcome.lanes[0], outcome.elapsed));
     Ok(())
 }
 

@@ -61,14 +61,14 @@ pub fn watch(parsed: &Given) -> Done {
     };
     let (streams, conns) = (plan.streams, plan.conns);
     if streams / STREAMS_PER_CONN + 1 > conns {
-        eprintln!("{streams} streams on {conns} connections: use more, servers may limit the streams of one");
+        errln!("{streams} streams on {conns} connections: use more, servers may limit the streams of one");
     }
     let outcome = run(&session, &plan)?;
     session.perfdash("watch-make", &outcome.creation)?;
     session.perfdash("watch-put", &outcome.events)?;
     let created = session.report(&outcome.creation, outcome.creation_took);
     let events = session.report(&outcome.events, outcome.took);
-    print!("Watch creation summary:\n{created}Watch events received summary:\n{events}");
+    out!("Watch creation summary:\n{created}Watch events received summary:\n{events}");
     failed_puts(&outcome)
 }
 
@@ -91,7 +91,7 @@ pub fn latency(parsed: &Given) -> Done {
     session.perfdash("watch-latency-watch", &outcome.events)?;
     let puts = session.report(&outcome.puts, outcome.took);
     let events = session.report(&outcome.events, outcome.took);
-    print!("\nPut summary:\n{puts}\nWatch events summary:\n{events}");
+    out!("\nPut summary:\n{puts}\nWatch events summary:\n{events}");
     failed_puts(&outcome)
 }
 
@@ -110,7 +110,7 @@ pub fn get(parsed: &Given) -> Done {
     };
     let outcome = session.show(None, |seen| watch_get::run(&work, seen), Cost::of)?;
     session.perfdash("watch-get", &outcome.lanes[0])?;
-    print!("Get during watch summary:\n{}", session.report(&outcome.lanes[0], outcome.elapsed));
+    out!("Get during watch summary:\n{}", session.report(&outcome.lanes[0], outcome.elapsed));
     Ok(())
 }
 

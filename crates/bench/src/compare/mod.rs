@@ -36,7 +36,7 @@ impl Comparison {
     pub fn run(&mut self, out: &mut impl Write) -> io::Result<()> {
         if self.measure.open_rate <= 0.0 && self.rows.iter().any(|row| matches!(row.kind, rows::Kind::Open { .. })) {
             self.measure.open_rate = self.half_of_the_slower_peak()?;
-            eprintln!("open-loop rate: {:.0} /s, half of the slower server's peak", self.measure.open_rate);
+            errln!("open-loop rate: {:.0} /s, half of the slower server's peak", self.measure.open_rate);
         }
         write!(out, "{}", table::head(&self.a.name, &self.b.name))?;
         let mut results = Results::new();
@@ -85,9 +85,9 @@ impl Comparison {
         // The first metric of a row is its rate.
         let (metric, rate) = figures.metrics.first().copied().unwrap_or((measure::RATE, 0.0));
         let failed: u64 = figures.errors.values().sum();
-        eprintln!("{row}, pair {}, {}: {metric} {rate:.0}, {failed} errors", pair + 1, side.name);
+        errln!("{row}, pair {}, {}: {metric} {rate:.0}, {failed} errors", pair + 1, side.name);
         for error in figures.errors.keys() {
-            eprintln!("  {error}");
+            errln!("  {error}");
         }
         if let Some(json) = &mut self.json {
             let metrics: serde_json::Map<_, _> =

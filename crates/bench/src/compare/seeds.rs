@@ -54,11 +54,7 @@ impl Seed {
         let mut server = Running::start(side, place, &format!("seed-{}-{keys}-{history}", side.name))?;
         load(&server)?;
         server.rest()?;
-        eprintln!(
-            "seed of {}, {keys} keys, {history} revisions more: {:.1} s",
-            side.name,
-            since.elapsed().as_secs_f64()
-        );
+        errln!("seed of {}, {keys} keys, {history} revisions more: {:.1} s", side.name, since.elapsed().as_secs_f64());
         Ok(Seed { side: side.clone(), state, server })
     }
 }

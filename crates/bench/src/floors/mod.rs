@@ -159,7 +159,7 @@ pub fn serve(kind: &str) -> io::Result<()> {
     let runtime = runner::runtime()?;
     let serve = async {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-        println!("{}", listener.local_addr()?);
+        outln!("{}", listener.local_addr()?);
         match kind {
             "http2" => http2::serve(listener).await,
             "grpc" => grpc::serve(listener).await,

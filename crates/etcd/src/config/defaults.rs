@@ -9,11 +9,28 @@ use std::time::Duration;
 
 const DEFAULT_HOST: &str = "localhost";
 const WARNING_UNARY: Duration = Duration::from_millis(300);
+/// etcd's `DefaultSnapshotCount` and `DefaultSnapshotCatchUpEntries`, which it uses when the flags are 0.
+const SNAPSHOT_COUNT: u64 = 10_000;
+const SNAPSHOT_CATCHUP_ENTRIES: u64 = 5_000;
+/// Largest request that can be replicated, in bytes. A request must fit into one WAL record and one peer message, and
+/// both are limited to 512 MiB. Go members have the same limit on peer messages.
+const REQUEST_BYTES_MAX: u64 = 511 << 20;
 
 /// Fills in what follows from the rest: addresses when listening everywhere, the one-member cluster of a name.
 pub fn fill(config: &mut Config, notes: &mut Vec<Note>) {
     if config.warning_unary_request_duration.is_zero() {
         config.warning_unary_request_duration = WARNING_UNARY;
+    }
+    if config.snapshot_count == 0 {
+        config.snapshot_count = SNAPSHOT_COUNT;
+    }
+    if config.snapshot_catchup_entries == 0 {
+        config.snapshot_catchup_entries = SNAPSHOT_CATCHUP_ENTRIES;
+    }
+    if config.max_request_bytes > REQUEST_BYTES_MAX {
+        let note = Note::new(Level::Warn, "--max-request-bytes exceeds the largest request that can be replicated");
+        notes.push(note.with("given", config.max_request_bytes).with("effective", REQUEST_BYTES_MAX));
+        config.max_request_bytes = REQUEST_BYTES_MAX;
     }
     config.raft_read_timeout = config.raft_read_timeout.max(RAFT_TIMEOUT_MIN);
     config.raft_write_timeout = config.raft_write_timeout.max(RAFT_TIMEOUT_MIN);
@@ -103,6 +120,13 @@ mod tests {
         advertise(&mut config, "10.1.2.3", &mut Vec::new());
         assert_eq!(config.advertise_client_urls[0].as_str(), "http://10.1.2.3:7379");
         assert_eq!(config.initial_advertise_peer_urls[0].as_str(), "http://localhost:2380");
+    }
+
+    #[test]
+    fn zero_snapshot_settings_mean_the_defaults() {
+        let mut config = Config { snapshot_count: 0, snapshot_catchup_entries: 0, ..Config::default() };
+        fill(&mut config, &mut Vec::new());
+        assert_eq!(config, Config::default());
     }
 
     #[test]

@@ -179,7 +179,7 @@ fn resolved(url: &Url, resolve: &mut Resolve<'_>) -> Result<Url, String> {
         return Ok(url.clone());
     }
     let address = resolve(url).map_err(|e| format!("failed to resolve {} ({e})", quote(url.as_str())))?;
-    let resolved = format!("{}://{address}{}", url.scheme_text(), url.path);
+    let resolved = format!("{}://{}{}", url.scheme_text(), go::escape_host(&address), url.path);
     // An address that the system gave: a URL with it is one.
     Url::parse(&resolved)
 }
@@ -221,7 +221,7 @@ fn look_up(url: &Url, patience: Duration) -> Result<SocketAddr, String> {
     let (answer, answered) = mpsc::channel();
     let (host, port) = (url.host.clone(), url.port);
     let ask = move || {
-        let found = (host.as_str(), port).to_socket_addrs().map(|mut found| found.next());
+        let found = (go::resolvable(&host), port).to_socket_addrs().map(|mut found| found.next());
         // Nobody may be waiting any more.
         drop(answer.send(found));
     };

@@ -190,10 +190,6 @@ fn every_bad_configuration_is_refused_with_cause_and_cure() {
             "running with systemd/journal but other '--log-outputs' values ([\"stderr\" \"systemd/journal\"]) are configured with 'default'; override 'default' value with something else",
         ),
         (
-            "--max-request-bytes=268435457",
-            "--max-request-bytes=268435457 is more than 268435456, the most that one request may have: lower it",
-        ),
-        (
             "--feature-gates=LeaseCheckpointPersist=true",
             "enabling feature gate LeaseCheckpointPersist requires enabling feature gate LeaseCheckpoint",
         ),
@@ -282,6 +278,12 @@ fn what_go_etcd_accepts_is_accepted() {
     ] {
         assert!(verdict(line).is_ok(), "{line}: {:?}", verdict(line));
     }
+}
+
+#[test]
+fn any_request_limit_is_accepted_and_capped_at_what_can_be_replicated() {
+    assert_eq!(verdict("--max-request-bytes=335544320").unwrap().max_request_bytes, 320 << 20);
+    assert_eq!(verdict("--max-request-bytes=2147483647").unwrap().max_request_bytes, 511 << 20);
 }
 
 #[test]

@@ -14,8 +14,6 @@ const DEFAULT_OUTPUT: &str = "default";
 const MAX_ELECTION_MS: u64 = 50_000;
 const RECOMMENDED_QUOTA: i64 = 8 << 30;
 const RECOMMENDED_REQUEST: u64 = 10 << 20;
-/// More would let one request hold gigabytes; the log's records end far below it too.
-const MAX_REQUEST: u64 = 256 << 20;
 
 /// Checks `config`; adds warnings to `notes`.
 ///
@@ -50,7 +48,6 @@ pub fn validate(config: &Config, notes: &mut Vec<Note>) -> Result<(), String> {
         return Err(format!("--compact-hash-check-time must be >0 (set to {given})"));
     }
     tls::versions(config)?;
-    limits(config)?;
     // What Go etcd finds out while it starts.
     ports(config)?;
     config.auto_compaction()?;
@@ -203,16 +200,6 @@ fn timing(config: &Config) -> Result<(), String> {
     if election > MAX_ELECTION_MS {
         return Err(format!(
             "--election-timeout[{election}ms] is too long, and should be set less than {MAX_ELECTION_MS}ms"
-        ));
-    }
-    Ok(())
-}
-
-fn limits(config: &Config) -> Result<(), String> {
-    if config.max_request_bytes > MAX_REQUEST {
-        return Err(format!(
-            "--max-request-bytes={} is more than {MAX_REQUEST}, the most that one request may have: lower it",
-            config.max_request_bytes
         ));
     }
     Ok(())

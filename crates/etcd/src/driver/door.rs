@@ -309,11 +309,10 @@ fn with_sorted_urls(mut request: Request) -> Result<Request, api::Error> {
     if let Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: urls, .. })
     | Request::MemberUpdate(pb::MemberUpdateRequest { peer_ur_ls: urls, .. }) = &mut request
     {
-        rpc::peer::Url::parse_list(urls.iter().map(String::as_str)).map_err(|_| api::Error::MemberBadURLs)?;
-        for url in urls.iter_mut() {
-            *url = Url::parse(url).map_err(|_| api::Error::MemberBadURLs)?.as_str().to_owned();
-        }
-        urls.sort();
+        // Go accepts a port above 65535, but a voter that cannot be dialed may cost the cluster its quorum.
+        let is_dialable = |url: &Url| url.socket_path().is_some() || url.has_port();
+        let parsed = Url::parse_all(&*urls).ok().filter(|parsed| parsed.iter().all(is_dialable));
+        *urls = parsed.ok_or(api::Error::MemberBadURLs)?.iter().map(Url::to_string).collect();
     }
     Ok(request)
 }

@@ -11,20 +11,24 @@ use tikv_jemalloc_ctl::{Access as _, AsName as _};
 
 /// `CAP_IPC_LOCK`, by its bit.
 const IPC_LOCK: u64 = 1 << 14;
-const CURE: &str = "raise the limit (ulimit -l unlimited, or systemd's LimitMEMLOCK=infinity), give the process \
+const HINT: &str = "raise the limit (ulimit -l unlimited, or systemd's LimitMEMLOCK=infinity), give the process \
                     CAP_IPC_LOCK, or leave --memory-mlock out";
 
-/// Locks what there is and what comes.
+/// Locks all present and future memory.
+///
+/// With a finite `RLIMIT_MEMLOCK` this only warns and locks nothing, because an allocation beyond the limit would end
+/// the process. Go etcd starts under such a limit if its database fits.
 ///
 /// # Errors
-/// The operating system does not let us, or only up to a limit: memory past it would be refused, and the process end.
+/// The operating system refused although there is no limit.
 pub fn lock() -> Result<(), Fatal> {
     let limit = getrlimit(Resource::Memlock).current;
     if let Some(bytes) = limit.filter(|_| !may_lock_all()) {
-        return Err(Fatal::new(format!("cannot lock memory: no more than {bytes} bytes may be locked; {CURE}")));
+        tracing::warn!("limit-bytes" = bytes, hint = HINT, "cannot lock memory; continuing without --memory-mlock");
+        return Ok(());
     }
     mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT)
-        .map_err(|e| Fatal::new(format!("cannot lock memory: {e}; {CURE}")))
+        .map_err(|e| Fatal::new(format!("cannot lock memory: {e}; {HINT}")))
 }
 
 /// Whether the limit does not count for this process.

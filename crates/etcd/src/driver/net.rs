@@ -269,7 +269,7 @@ fn tcp_socket(url: &Url, config: &Config) -> io::Result<TcpSocket> {
         "localhost" => IpAddr::V4(Ipv4Addr::LOCALHOST),
         host => host.parse().map_err(io::Error::other)?,
     };
-    listen::bind(ip, url.port, config.socket_reuse_port)
+    listen::bind((ip, url.port).into(), config.socket_reuse_port)
 }
 
 /// A socket file that nobody listens on any more is the leftover of a crash.

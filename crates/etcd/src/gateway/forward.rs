@@ -26,7 +26,7 @@ const PROBES: u32 = 9;
 pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), Exit> {
     let allowed = connections_allowed();
     if allowed == 0 {
-        eprintln!("file descriptor limit of the gateway is too low; please set it higher (see ulimit -n)");
+        cobra::tell("file descriptor limit of the gateway is too low; please set it higher (see ulimit -n)");
         return Err(Exit::code(1));
     }
     let slots = Arc::new(Semaphore::new(allowed));

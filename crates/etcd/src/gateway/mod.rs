@@ -65,14 +65,13 @@ fn start(call: &mut Call) -> Result<(), Exit> {
 
 /// Said on standard error as it stands.
 fn told(text: String) -> Exit {
-    eprintln!("{text}");
+    cobra::tell(text);
     Exit::code(1)
 }
 
 /// Said on standard output as it stands: so does etcd with what is wrong with the flags.
 fn said(text: &str) -> Exit {
-    print!("{text}");
-    Exit::code(1)
+    cobra::print(text).err().unwrap_or(Exit::code(1))
 }
 
 async fn serve(call: &mut Call) -> Result<(), Exit> {
@@ -106,8 +105,15 @@ async fn serve(call: &mut Call) -> Result<(), Exit> {
 fn given_records(endpoints: &[String]) -> Result<Vec<Record>, Exit> {
     let record = |endpoint: &String| {
         let endpoint = without_scheme(endpoint);
-        let (host, port) = split_host_port(endpoint)?;
-        Some(Record { target: host.to_owned(), port: port.parse().ok()?, priority: 0, weight: 0 })
+        let (host, port) = split_host_port(&endpoint)?;
+        // As in Go, the gateway still serves the other endpoints.
+        let port = port.parse().unwrap_or_else(|_| {
+            Note::new(Level::Warn, "endpoint has an invalid port and cannot be reached")
+                .text("address", &endpoint)
+                .log();
+            0
+        });
+        Some(Record { target: host.to_owned(), port, priority: 0, weight: 0 })
     };
     let failed = |endpoint: &String| said(&format!("error parsing endpoint {}", go::quote(without_scheme(endpoint))));
     endpoints.iter().map(|endpoint| record(endpoint).ok_or_else(|| failed(endpoint))).collect()

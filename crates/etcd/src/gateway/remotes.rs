@@ -62,7 +62,7 @@ impl Remotes {
 
     async fn dial(&self, at: usize) -> io::Result<TcpStream> {
         let Record { target, port, .. } = &self.all[at];
-        let dialled = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect((target.as_str(), *port))).await;
+        let dialled = tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect((go::resolvable(target), *port))).await;
         dialled.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 

@@ -201,7 +201,8 @@ impl Keeper {
             while wanted.try_recv().is_ok() {}
             if let Err(e) = self.keep(Timestamp::now()) {
                 // The log's own trouble must not go to the log: that might make more of it.
-                eprintln!("etcd: old log files of {}: {}", self.path.display(), os_text(&e));
+                // A closed stderr must not stop the member.
+                drop(writeln!(io::stderr(), "etcd: old log files of {}: {}", self.path.display(), os_text(&e)));
             }
         }
     }

@@ -146,7 +146,7 @@ pub const FLAGS: &[Flag] = &[
 /// The first that does not.
 pub fn check(given: &Parsed) -> Result<(), Exit> {
     let refused = |text: String| {
-        eprintln!("{text}");
+        cobra::tell(text);
         Err(Exit::code(1))
     };
     let (prefix, ttl, url) =

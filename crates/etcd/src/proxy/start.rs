@@ -50,7 +50,7 @@ pub fn start(call: &mut Call) -> Result<(), Exit> {
 
 /// Said on standard error as it stands.
 fn told(text: String) -> Exit {
-    eprintln!("{text}");
+    cobra::tell(text);
     Exit::code(1)
 }
 
@@ -122,12 +122,15 @@ async fn listen_at(address: &str) -> Result<TcpListener, Exit> {
 }
 
 fn limits(given: &Parsed) -> Limits {
+    // Unlike the server, Go's proxy defaults the ping interval and timeout separately, to grpc-go's values.
+    let or =
+        |name, seconds| Some(duration(given, name)).filter(|d| !d.is_zero()).unwrap_or(Duration::from_secs(seconds));
     Limits {
         max_request_bytes: 0,
         max_concurrent_streams: u32::try_from(given.uint("max-concurrent-streams")).unwrap_or(u32::MAX),
         keepalive_min_time: duration(given, "grpc-keepalive-min-time"),
-        keepalive_interval: duration(given, "grpc-keepalive-interval"),
-        keepalive_timeout: duration(given, "grpc-keepalive-timeout"),
+        keepalive_interval: or("grpc-keepalive-interval", 2 * 60 * 60),
+        keepalive_timeout: or("grpc-keepalive-timeout", 20),
         slow_call: Duration::MAX,
         election_timeout: Duration::ZERO,
     }

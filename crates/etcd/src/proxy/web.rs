@@ -1,6 +1,5 @@
 //! What a proxy answers over plain HTTP: the metrics and the health of the cluster, and its own below `/proxy/`.
 
-use crate::addresses::without_scheme;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use client::{Address, Client, Demand};
@@ -12,7 +11,6 @@ use hyper_util::rt::TokioIo;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tonic::body::Body;
 
 /// How long a health check reads, and how long it waits for a watch (etcd `checkHealth`, `checkProxyHealth`).
@@ -86,8 +84,8 @@ impl Web {
 
     async fn ask_metrics(&self) -> Result<Vec<u8>, String> {
         let address = Address::parse(&self.endpoint);
-        let authority = without_scheme(&self.endpoint);
-        let stream = TcpStream::connect(Address::dialled(authority).as_ref()).await.map_err(|e| go::os_text(&e))?;
+        let authority = address.authority();
+        let stream = client::connect_tcp(authority).await.map_err(|e| go::os_text(&e))?;
         let is_secure = Demand::of(&self.endpoint) != Demand::Plain;
         match self.secure.as_ref().filter(|_| is_secure) {
             Some(secure) => get(secure.connect(address.server_name(), stream).await?, authority).await,

@@ -6,7 +6,7 @@ use super::io::{Connector, Timed, Turn};
 use super::transport::Timeouts;
 use super::url::Url;
 use bytes::{Bytes, BytesMut};
-use http::header::HOST;
+use http::header::{HOST, PROXY_AUTHORIZATION};
 use http::{HeaderValue, Request, Response};
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
@@ -105,8 +105,7 @@ impl Line {
     /// # Errors
     /// A text for the log.
     pub async fn ask(&mut self, url: &Url, mut request: Request<Sending>) -> Result<Response<Incoming>, String> {
-        let host = HeaderValue::from_str(&url.host).map_err(|e| e.to_string())?;
-        request.headers_mut().insert(HOST, host);
+        self.address(url, &mut request).map_err(|e| e.to_string())?;
         if let Some(mut sender) = self.reusable(url).await {
             match sender.try_send_request(request).await {
                 Ok(response) => return Ok(self.keep(url, sender, response)),
@@ -119,6 +118,19 @@ impl Line {
         let mut sender = self.dial(url).await?;
         let response = sender.send_request(request).await.map_err(|e| text(&e))?;
         Ok(self.keep(url, sender, response))
+    }
+
+    /// Sets the `Host` header and, for a request that goes to an HTTP proxy, the absolute URL and the credentials.
+    fn address(&self, url: &Url, request: &mut Request<Sending>) -> Result<(), http::Error> {
+        let host = url.host_header();
+        request.headers_mut().insert(HOST, HeaderValue::from_str(&host)?);
+        if let Some(proxy) = self.dialer.connector.forward_proxy(url) {
+            *request.uri_mut() = format!("http://{host}{}", request.uri()).parse()?;
+            if let Some(credentials) = tls::proxy_authorization(proxy) {
+                request.headers_mut().insert(PROXY_AUTHORIZATION, HeaderValue::from_str(&credentials)?);
+            }
+        }
+        Ok(())
     }
 
     /// The connection of the last request, when its answer was read.

@@ -38,6 +38,11 @@ pub type Connecting = Pin<Box<dyn Future<Output = io::Result<BoxedIo>> + Send>>;
 /// Makes connections to peers.
 pub trait Connector: Send + Sync + 'static {
     fn connect(&self, url: &Url) -> Connecting;
+
+    /// Returns the HTTP proxy that connections for `url` end at, if any. Requests must then carry the absolute URL.
+    fn forward_proxy(&self, _url: &Url) -> Option<&go::Url> {
+        None
+    }
 }
 
 /// What an accepted connection goes through before requests are read: nothing, or a TLS handshake. A refusal is an error.
@@ -79,8 +84,14 @@ impl Acceptor for Plain {
 /// # Errors
 /// No such address, nobody there, or `from` is not this host's or of another kind than the peer's addresses.
 pub(crate) async fn tcp(url: &Url, from: Option<IpAddr>) -> io::Result<TcpStream> {
-    let address = url.address().ok_or_else(|| io::Error::other("no host:port"))?;
-    let mut found = addresses((address.0.to_string(), address.1)).await?;
+    tcp_to(url.address().ok_or_else(|| io::Error::other("no host:port"))?, from).await
+}
+
+/// As [`tcp`], to a host and port.
+pub(crate) async fn tcp_to(address: (&str, u16), from: Option<IpAddr>) -> io::Result<TcpStream> {
+    // As in Go, an empty host is this machine.
+    let host = if address.0.is_empty() { "localhost" } else { go::resolvable(address.0) };
+    let mut found = addresses((host.to_owned(), address.1)).await?;
     if let Some(from) = from {
         found.retain(|to| to.is_ipv4() == from.is_ipv4());
         if found.is_empty() {

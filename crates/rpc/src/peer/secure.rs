@@ -1,6 +1,6 @@
 //! TLS between members. HTTP/1 only, so no application protocol is agreed on: a peer that was offered h2 would speak it.
 
-use super::io::{Acceptor, BoxedIo, Connecting, Connector, plain, tcp};
+use super::io::{Acceptor, BoxedIo, Connecting, Connector, plain, tcp, tcp_to};
 use super::url::{Scheme, Url};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -30,23 +30,72 @@ impl Dial {
 
 impl Connector for Dial {
     fn connect(&self, url: &Url) -> Connecting {
-        if !url.scheme.is_tls() {
+        let proxy = proxy_for(url);
+        if !url.scheme.is_tls() && proxy.is_none() {
             return plain(url, self.0.from);
         }
         let (url, lazy) = (url.clone(), self.0.clone());
         Box::pin(async move {
-            let client = lazy.client.get_or_init(|| Client::new(lazy.live.clone(), &[]));
-            let client = client.as_ref().map_err(|why| io::Error::other(why.clone()))?;
-            let raw: BoxedIo = match url.scheme {
-                Scheme::Unix | Scheme::Unixs => Box::new(UnixStream::connect(&url.host).await?),
-                Scheme::Http | Scheme::Https => Box::new(tcp(&url, lazy.from).await?),
+            let raw: BoxedIo = match (proxy, url.scheme) {
+                (Some(proxy), _) => {
+                    let failed = |e: io::Error| io::Error::new(e.kind(), format!("proxyconnect {}: {e}", proxy.host));
+                    lazy.connect_through(proxy, &url).await.map_err(failed)?
+                }
+                (None, Scheme::Unix | Scheme::Unixs) => Box::new(UnixStream::connect(&url.host).await?),
+                (None, Scheme::Http | Scheme::Https) => Box::new(tcp(&url, lazy.from).await?),
             };
             // A socket file's name may have a port, too.
             let host = url.address().map_or(url.host.as_str(), |(host, _)| host);
-            let stream = client.connect(host, raw).await.map_err(io::Error::other)?;
-            Ok(Box::new(stream) as BoxedIo)
+            if url.scheme.is_tls() { lazy.encrypt(host, raw).await } else { Ok(raw) }
         })
     }
+
+    fn forward_proxy(&self, url: &Url) -> Option<&go::Url> {
+        proxy_for(url).filter(|proxy| !url.scheme.is_tls() && !is_socks(proxy))
+    }
+}
+
+impl Lazy {
+    async fn encrypt(&self, host: &str, raw: BoxedIo) -> io::Result<BoxedIo> {
+        let client = self.client.get_or_init(|| Client::new(self.live.clone(), &[]));
+        let client = client.as_ref().map_err(|why| io::Error::other(why.clone()))?;
+        Ok(Box::new(client.connect(go::without_zone(host), raw).await.map_err(io::Error::other)?))
+    }
+
+    /// Connects to `proxy` and opens a tunnel to `url`, as Go's `http.Transport` does. An HTTP proxy forwards plain
+    /// HTTP requests itself, so those need no tunnel.
+    async fn connect_through(&self, proxy: &go::Url, url: &Url) -> io::Result<BoxedIo> {
+        let (host, port) = proxy.host_and_port();
+        let port = match port {
+            "" if is_socks(proxy) => 1080,
+            "" if proxy.scheme == "https" => 443,
+            "" => 80,
+            digits => digits.parse().map_err(|_| io::Error::other("invalid port"))?,
+        };
+        let mut stream: BoxedIo = Box::new(tcp_to((host, port), self.from).await?);
+        if proxy.scheme == "https" {
+            stream = self.encrypt(host, stream).await?;
+        }
+        if is_socks(proxy) {
+            let (host, port) = url.address().ok_or_else(|| io::Error::other("no host:port"))?;
+            tls::socks5_connect(&mut stream, proxy, host, port).await?;
+        } else if url.scheme.is_tls() {
+            tls::http_connect(&mut stream, proxy, &url.host).await?;
+        }
+        Ok(stream)
+    }
+}
+
+/// Returns the proxy that the environment selects: `HTTP_PROXY` for http URLs and `HTTPS_PROXY` for https URLs.
+fn proxy_for(url: &Url) -> Option<&'static go::Url> {
+    match url.scheme {
+        Scheme::Http | Scheme::Https => go::Proxies::from_env().select(url.scheme.is_tls(), &url.host),
+        Scheme::Unix | Scheme::Unixs => None,
+    }
+}
+
+fn is_socks(proxy: &go::Url) -> bool {
+    matches!(proxy.scheme.as_str(), "socks5" | "socks5h")
 }
 
 /// Takes peers' connections with TLS.

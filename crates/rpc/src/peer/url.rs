@@ -1,92 +1,61 @@
 //! Where a peer listens, and which of its URLs is tried next (etcd `types.NewURLs`, rafthttp `urlpick.go`).
 
+use go::MemberUrl;
+pub use go::Scheme;
 use parking_lot::Mutex;
 use std::fmt;
 
-/// A peer URL: `http`, `https`, `unix` or `unixs`, a host and a port, no path.
+/// A peer URL, reduced to what is needed to dial it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Url {
     pub scheme: Scheme,
-    /// `host:port`; a unix scheme has the socket's file here.
+    /// `host:port`, or the socket file for a unix scheme. Percent-decoded.
     pub host: String,
+    text: String,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Scheme {
-    Http,
-    Https,
-    Unix,
-    Unixs,
-}
-
-impl Scheme {
-    const ALL: [(&'static str, Scheme); 4] =
-        [("http", Scheme::Http), ("https", Scheme::Https), ("unix", Scheme::Unix), ("unixs", Scheme::Unixs)];
-
-    fn text(self) -> &'static str {
-        match self {
-            Scheme::Http => "http",
-            Scheme::Https => "https",
-            Scheme::Unix => "unix",
-            Scheme::Unixs => "unixs",
-        }
-    }
-
-    /// Whether bytes on the way are encrypted.
-    pub fn is_tls(self) -> bool {
-        matches!(self, Scheme::Https | Scheme::Unixs)
+impl From<MemberUrl> for Url {
+    fn from(url: MemberUrl) -> Url {
+        let host = url.socket_path().unwrap_or_else(|| url.authority().to_owned());
+        Url { scheme: url.scheme, host, text: url.to_string() }
     }
 }
 
 impl Url {
-    /// # Errors
-    /// Not of that form; the text is etcd's.
-    pub fn parse(text: &str) -> Result<Url, String> {
-        let text = text.trim();
-        // `unix:file` is the same as `unix://file`.
-        let opaque = text.split_once(':').filter(|(scheme, _)| scheme.to_ascii_lowercase().starts_with("unix"));
-        let (scheme, host) = text.split_once("://").or(opaque).unwrap_or(("", text));
-        let Some((_, scheme)) = Scheme::ALL.into_iter().find(|(name, _)| scheme.eq_ignore_ascii_case(name)) else {
-            return Err(format!("URL scheme must be http, https, unix, or unixs: {text}"));
-        };
-        let url = Url { scheme, host: host.to_owned() };
-        if matches!(scheme, Scheme::Unix | Scheme::Unixs) {
-            return Ok(url);
-        }
-        if host.contains(['/', '?', '#']) {
-            return Err(format!("URL must not contain a path: {text}"));
-        }
-        match url.address() {
-            Some((name, _)) if name.bytes().all(|b| b.is_ascii_graphic() && b != b'@') => Ok(url),
-            _ => Err(format!(r#"URL address does not have the form "host:port": {text}"#)),
-        }
-    }
-
-    /// A list that is not empty, sorted as etcd sorts it.
+    /// Parses one URL.
     ///
     /// # Errors
-    /// One of them is none, or there is none.
-    pub fn parse_list<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<Vec<Url>, String> {
-        let mut urls = texts.into_iter().map(Url::parse).collect::<Result<Vec<_>, _>>()?;
-        urls.sort_by_key(Url::to_string);
-        if urls.is_empty() { Err("no valid URLs given".to_owned()) } else { Ok(urls) }
+    /// As [`MemberUrl::parse`].
+    pub fn parse(text: &str) -> Result<Url, String> {
+        MemberUrl::parse(text).map(Url::from)
     }
 
-    /// Host without brackets, and port.
+    /// Parses and sorts URLs.
+    ///
+    /// # Errors
+    /// As [`MemberUrl::parse_all`].
+    pub fn parse_list<'a>(texts: impl IntoIterator<Item = &'a str>) -> Result<Vec<Url>, String> {
+        Ok(MemberUrl::parse_all(texts)?.into_iter().map(Url::from).collect())
+    }
+
+    /// Returns the host, without brackets but with the IPv6 zone, and the port.
     pub fn address(&self) -> Option<(&str, u16)> {
-        let (host, port) = self.host.rsplit_once(':')?;
-        let host = match host.strip_prefix('[') {
-            Some(host) => host.strip_suffix(']')?,
-            None if host.contains(':') => return None,
-            None => host,
-        };
+        let (host, port) = go::split_host_port(&self.host)?;
         Some((host, port.parse().ok()?))
+    }
+
+    /// Returns the value of the `Host` header. A zone is meaningful only on this machine, so it is left out (RFC 6874).
+    pub(crate) fn host_header(&self) -> String {
+        match self.address() {
+            Some((host, port)) => go::escape_host(&go::join_host_port(go::without_zone(host), port)),
+            None => self.host.clone(),
+        }
     }
 }
 
 impl fmt::Display for Url {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", self.scheme.text(), self.host)
+        f.write_str(&self.text)
     }
 }
 
@@ -137,6 +106,9 @@ mod tests {
             ("http://127.0.0.1:2380", Some(("127.0.0.1", 2380))),
             (" https://a.b.c:1 ", Some(("a.b.c", 1))),
             ("http://[::1]:2380", Some(("::1", 2380))),
+            ("http://[fe80::1%25eth0]:2380", Some(("fe80::1%eth0", 2380))),
+            ("http://user@a:1?query", Some(("a", 1))),
+            ("http://a:99999", None),
             ("unix://x:2", Some(("x", 2))),
             ("unix://file", None),
             ("unix:///run/file", None),
@@ -144,7 +116,8 @@ mod tests {
             assert_eq!(Url::parse(text).unwrap().address(), address, "{text}");
             assert_eq!(Url::parse(text).unwrap().to_string(), text.trim());
         }
-        assert_eq!(Url::parse("unix:file").unwrap(), Url::parse("unix://file").unwrap());
+        assert_eq!(Url::parse("unix:file").unwrap().host, "file");
+        assert_eq!(Url::parse("http://[fe80::1%25eth0]:1").unwrap().host_header(), "[fe80::1]:1");
         for bad in ["", "a:1", "ftp://a:1", "http://a", "http://a:1/", "http://a:1/x", "http://a:b", "http://::1:1"] {
             assert!(Url::parse(bad).is_err(), "{bad}");
         }

@@ -65,9 +65,11 @@ pub fn join(config: &Config, id: u64, own: &str) -> Result<String, String> {
 }
 
 fn settings(config: &Config) -> client::Config {
-    // etcd's help has name:password, and a flag of its own for the latter.
-    let (name, password) = config.discovery_user.split_once(':').unwrap_or((&config.discovery_user, ""));
-    let password = if config.discovery_password.is_empty() { password } else { &config.discovery_password };
+    // etcd's help documents `name:password`. With --discovery-password, a colon is part of the name, as in Go.
+    let (name, password) = match config.discovery_user.split_once(':') {
+        Some(both) if config.discovery_password.is_empty() => both,
+        _ => (config.discovery_user.as_str(), config.discovery_password.as_str()),
+    };
     let default = client::Config::default();
     let given = |bytes: i64, default| usize::try_from(bytes).ok().filter(|bytes| *bytes > 0).unwrap_or(default);
     client::Config {

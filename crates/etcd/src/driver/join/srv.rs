@@ -26,7 +26,7 @@ impl Lookup for System {
     }
 
     fn address(&self, host: &str, port: u16) -> Result<SocketAddr, String> {
-        let found = (host, port).to_socket_addrs().map_err(|e| format!("lookup {host}: {e}"))?;
+        let found = (go::resolvable(host), port).to_socket_addrs().map_err(|e| format!("lookup {host}: {e}"))?;
         // As Go's `ResolveTCPAddr`: IPv4 first.
         let mut found: Vec<SocketAddr> = found.collect();
         found.sort_by_key(SocketAddr::is_ipv6);
@@ -84,7 +84,7 @@ fn members(config: &Config, lookup: &dyn Lookup, scheme: &str, service: &str) ->
                 format!("{}", unnamed - 1)
             }
         };
-        let host = host_port(target.trim_end_matches('.'), port);
+        let host = go::join_host_port(target.trim_end_matches('.'), port);
         match own.filter(|url| url.scheme_text() != scheme) {
             Some(url) => last = Some(mismatch(scheme, &host, service, url)),
             None => found.push(format!("{name}={scheme}://{host}")),
@@ -98,10 +98,6 @@ fn members(config: &Config, lookup: &dyn Lookup, scheme: &str, service: &str) ->
 
 fn mismatch(scheme: &str, host: &str, service: &str, own: &Url) -> String {
     format!("bootstrap at {scheme}://{host} from DNS for {service} has scheme mismatch with expected peer {own}")
-}
-
-fn host_port(host: &str, port: u16) -> String {
-    if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
 #[cfg(test)]
