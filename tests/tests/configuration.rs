@@ -2,7 +2,8 @@
 //! below sees stands in `testdata/configuration/settings.txt`, a row a setting.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_tests::places::{Reference, our_etcd};
+use oxetcd_tests::certs::{Authority, Wish};
+use oxetcd_tests::places::{Reference, go_etcd, our_etcd};
 use oxetcd_tests::process::{Launch, Server, run, text};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
@@ -165,11 +166,7 @@ fn refusals_have_gos_texts_and_codes() {
     let verify = "error converting YAML to JSON: yaml: ";
     let flags: &[(&str, i32, &str)] = &[
         ("--nonsense", 2, "flag provided but not defined: -nonsense"),
-        (
-            "--experimental-initial-corrupt-check",
-            2,
-            "flag provided but not defined: -experimental-initial-corrupt-check",
-        ),
+        ("--enable-v2", 2, "flag provided but not defined: -enable-v2"),
         ("--name", 2, "flag needs an argument: -name"),
         ("---name=x", 2, "bad flag syntax: ---name=x"),
         ("--=x", 2, "bad flag syntax: --=x"),
@@ -316,11 +313,11 @@ fn refusals_have_gos_texts_and_codes() {
             "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal string into Go struct field configYAML.Config.max-txn-ops of type uint",
         ),
         (
-            "grpc-keepalive-timeout: 5s",
+            "grpc-keepalive-timeout: soon",
             "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal string into Go struct field configYAML.Config.grpc-keepalive-timeout of type time.Duration",
         ),
         (
-            "pre-vote: 'true'",
+            "pre-vote: maybe",
             "error unmarshaling JSON: while decoding JSON: json: cannot unmarshal string into Go struct field configYAML.Config.pre-vote of type bool",
         ),
         (
@@ -425,6 +422,47 @@ fn a_file_excludes_flags_and_variables_as_in_go() {
         let told = summary(&server);
         assert_eq!((told["name"].as_str(), told["snapshot-count"].as_u64()), (Some("from-file"), Some(78)));
     }
+}
+
+/// Takes the flags from the help of the older releases themselves, so that none is forgotten.
+#[test]
+fn every_flag_of_older_releases_is_accepted_or_names_its_replacement() {
+    for program in ["3.5", "3.6"].into_iter().filter_map(go_etcd) {
+        let current = helped(&our_etcd());
+        for flag in helped(&program).keys().filter(|flag| !current.contains_key(*flag)) {
+            let output = run(Command::new(our_etcd()).args([&format!("--{flag}=0"), "--version"]));
+            assert!(output.status.success(), "--{flag}: {}", text(&output.stderr));
+        }
+    }
+}
+
+#[test]
+fn client_cert_auth_at_the_top_level_of_a_file_is_enforced() {
+    let folder = TempDir::new("misplaced-keys");
+    let ca = Authority::new(folder.path(), "ca");
+    let pair = ca.issue(&Wish::both("server", "server", &["127.0.0.1"]));
+    let mut launch = Launch::new(&our_etcd(), &folder.join("data")).with_tls(true, false);
+    let (client, peer) = (launch.client_url(), launch.peer_url());
+    let settings = format!(
+        "data-dir: {}\nlisten-client-urls: {client}\nadvertise-client-urls: {client}\nlisten-peer-urls: {peer}\n\
+         client-transport-security:\n  cert-file: {}\n  key-file: {}\nclient-cert-auth: true\ntrusted-ca-file: {}\n",
+        launch.data_dir.display(),
+        pair.cert.display(),
+        pair.key.display(),
+        ca.file()
+    );
+    fs::write(folder.join("etcd.yaml"), settings).expect("a writable folder");
+    launch.bare = true;
+    let launch = launch.with_flags(&[&format!("--config-file={}", folder.join("etcd.yaml").display())]);
+    let server = launch.try_start().expect("the file is valid");
+    let get = |flags: &[String]| {
+        let mut command = Command::new(our_etcd().with_file_name("etcdctl"));
+        command.args([format!("--endpoints={client}"), format!("--cacert={}", ca.file())]).args(flags);
+        run(command.args(["get", "k"])).status.success()
+    };
+    assert!(get(&[&pair.flags("cert", "key")[..], &["--command-timeout=60s".into()]].concat()));
+    assert!(!get(&["--command-timeout=1s".into()]), "a client without a certificate was served");
+    assert!(server.log().contains("client-transport-security.client-cert-auth"), "{}", server.log());
 }
 
 /// The line that says by which settings a member runs.

@@ -4,6 +4,7 @@
 //! is named, alone decides; otherwise a flag beats its variable's default, and a flag **and** its variable together
 //! are refused.
 
+use super::removed::{REMOVED, Removed, Sources};
 use super::table::{Config, FLAGS, Flag, IGNORED};
 use super::{RAFT_TIMEOUT_MIN, defaults, yaml};
 use crate::logging::{Level, Note};
@@ -58,6 +59,8 @@ impl Failure {
 struct CommandLine {
     config: Config,
     given: BTreeSet<&'static str>,
+    /// Values of the flags that etcd 3.7 removed, by name.
+    removed: BTreeMap<&'static str, String>,
     config_file: String,
     notes: Vec<Note>,
     version: bool,
@@ -70,7 +73,7 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Asked {
         Ok(line) => line,
         Err(asked) => return *asked,
     };
-    let CommandLine { config, given, mut config_file, mut notes, version, rest } = line;
+    let CommandLine { config, given, removed, mut config_file, mut notes, version, rest } = line;
     let mut loaded = Loaded { config, notes: Vec::new(), failure: None };
     if let Some(extra) = rest.first() {
         loaded.failure = Some(Failure::Verify(format!("{} is not a valid flag", quote(extra))));
@@ -84,9 +87,11 @@ pub fn load(args: &[String], env: &[(String, String)]) -> Asked {
         config_file = variables.get("ETCD_CONFIG_FILE").copied().unwrap_or_default().to_owned();
     }
     let outcome = if config_file.is_empty() {
-        from_flags_and_env(&mut loaded.config, &given, &variables, &mut notes)
+        from_flags_and_env(&mut loaded.config, &given, &removed, &variables, &mut notes)
     } else {
-        from_file(&mut loaded.config, &config_file, &mut notes)
+        let outcome = from_file(&mut loaded.config, &config_file, &mut notes);
+        notes.extend(ignored_beside_file(given.iter().chain(removed.keys()).copied(), &variables));
+        outcome
     };
     loaded.failure = outcome.err();
     loaded.notes = notes;
@@ -97,6 +102,7 @@ fn parse_args(args: &[String]) -> Result<CommandLine, Box<Asked>> {
     let mut line = CommandLine {
         config: Config::default(),
         given: BTreeSet::new(),
+        removed: BTreeMap::new(),
         config_file: String::new(),
         notes: Vec::new(),
         version: false,
@@ -131,7 +137,10 @@ fn parse_args(args: &[String]) -> Result<CommandLine, Box<Asked>> {
                 line.notes.push(Note::new(Level::Warn, text).text("flag-name", name));
             }
             "h" | "help" => return Err(Box::new(Asked::Help)),
-            _ => one_flag(&mut line, name, value, &mut words)?,
+            _ => match Removed::named(name) {
+                Some(removed) => drop(line.removed.insert(removed.name, removed_value(removed, value, &mut words)?)),
+                None => one_flag(&mut line, name, value, &mut words)?,
+            },
         }
     }
     line.rest.extend(words.cloned());
@@ -152,11 +161,36 @@ fn one_flag<'a>(
         flag.set(&mut line.config, text).map_err(misuse)?;
     } else {
         let text = text_value(name, value, words)?;
-        flag.set(&mut line.config, text)
-            .map_err(|why| misuse(format!("invalid value {} for flag -{name}: {why}", quote(text))))?;
+        flag.set(&mut line.config, text).map_err(|why| invalid_value(name, text, &why))?;
     }
     line.given.insert(flag.name);
     Ok(())
+}
+
+/// Reads and checks the value of a flag that etcd 3.7 removed.
+fn removed_value<'a>(
+    removed: &Removed,
+    value: Option<&'a str>,
+    words: &mut impl Iterator<Item = &'a String>,
+) -> Result<String, Box<Asked>> {
+    let name = removed.name;
+    let text = match removed.is_bool() {
+        true => bool_value(name, value)?.to_string(),
+        false => text_value(name, value, words)?.to_owned(),
+    };
+    if removed.is_unsupported(&text) {
+        return Err(misuse(format!("flag provided but not defined: -{name}\n{}", removed.advice())));
+    }
+    removed.check(&text).map_err(|why| invalid_value(name, &text, &why))?;
+    Ok(text)
+}
+
+fn invalid_value(name: &str, text: &str, why: &str) -> Box<Asked> {
+    let hint = match (name, text) {
+        ("v2-deprecation", "not-yet") => "\nthe v2 store was removed in etcd 3.6; leave this flag out",
+        _ => "",
+    };
+    misuse(format!("invalid value {} for flag -{name}: {why}{hint}", quote(text)))
 }
 
 fn misuse(text: String) -> Box<Asked> {
@@ -191,6 +225,7 @@ pub fn variable_of(flag: &str) -> String {
 fn from_flags_and_env(
     config: &mut Config,
     given: &BTreeSet<&'static str>,
+    removed: &BTreeMap<&'static str, String>,
     variables: &BTreeMap<&str, &str>,
     notes: &mut Vec<Note>,
 ) -> Result<(), Failure> {
@@ -198,6 +233,18 @@ fn from_flags_and_env(
     let outcome = from_env(config, given, variables, notes, &mut used);
     check_env(given, variables, &used, notes)?;
     outcome?;
+    let mut sources = Sources::default();
+    for name in &used {
+        sources.record(name, if given.contains(name) { format!("--{name}") } else { variable_of(name) });
+    }
+    for old in REMOVED {
+        let variable = variable_of(old.name);
+        let by_variable = variables.get(variable.as_str()).filter(|value| !value.is_empty());
+        let by_flag = removed.get(old.name).map(|value| (format!("--{}", old.name), value.as_str()));
+        for (spelling, value) in by_flag.into_iter().chain(by_variable.map(|value| (variable.clone(), *value))) {
+            notes.push(sources.apply_removed(config, old, &spelling, value).map_err(Failure::Verify)?);
+        }
+    }
     raise_timeouts(config, notes);
     tell_of_deprecated(|flag| used.contains(flag), notes);
     if config.discovery_fallback == "proxy" {
@@ -279,7 +326,8 @@ fn check_env(
     notes: &mut Vec<Note>,
 ) -> Result<(), Failure> {
     let shadowed: BTreeSet<String> = given.iter().map(|f| variable_of(f)).collect();
-    let known: BTreeSet<String> = used.iter().copied().chain(IGNORED.iter().copied()).map(variable_of).collect();
+    let removed = REMOVED.iter().map(|removed| &removed.name);
+    let known: BTreeSet<String> = used.iter().chain(IGNORED).chain(removed).copied().map(variable_of).collect();
     for (name, value) in variables {
         if shadowed.contains(*name) {
             return Err(Failure::Conflict { variable: (*name).to_owned() });
@@ -299,11 +347,22 @@ fn check_env(
     Ok(())
 }
 
+/// Returns a warning that names the flags and variables that have no effect because a configuration file is used.
+fn ignored_beside_file<'a>(flags: impl Iterator<Item = &'a str>, variables: &BTreeMap<&str, &str>) -> Option<Note> {
+    let flags = flags.filter(|name| !matches!(*name, "raft-read-timeout" | "raft-write-timeout"));
+    let names = FLAGS.iter().map(|flag| flag.name).chain(REMOVED.iter().map(|removed| removed.name));
+    let is_set = |variable: &String| variables.get(variable.as_str()).is_some_and(|value| !value.is_empty());
+    let set = names.filter(|name| !name.is_empty()).map(variable_of).filter(is_set);
+    let ignored: Vec<String> = flags.map(|name| format!("--{name}")).chain(set).collect();
+    let message = "ignoring flags and environment variables because a configuration file is used; move them into it";
+    (!ignored.is_empty()).then(|| Note::new(Level::Warn, message).with("ignored", ignored))
+}
+
 fn from_file(config: &mut Config, path: &str, notes: &mut Vec<Note>) -> Result<(), Failure> {
     let text = "loaded server configuration, other configuration command line flags and environment variables will be \
                 ignored if provided";
     notes.push(Note::new(Level::Info, text).text("path", path));
-    // The two timeouts a file can't hold keep their flags.
+    // As in Go, the flags of these two timeouts apply beside a file.
     let (read, write) = (config.raft_read_timeout, config.raft_write_timeout);
     *config = Config { raft_read_timeout: read, raft_write_timeout: write, ..Config::default() };
     let bytes = std::fs::read_to_string(path).map_err(|e| {
@@ -311,8 +370,8 @@ fn from_file(config: &mut Config, path: &str, notes: &mut Vec<Note>) -> Result<(
         let doing = if e.kind() == std::io::ErrorKind::IsADirectory { "read" } else { "open" };
         Failure::Verify(format!("{doing} {path}: {}", go::os_text(&e)))
     })?;
-    let given = yaml::read_given(&bytes, config)?;
-    tell_of_deprecated(|key| given.contains(&key), notes);
+    let given = yaml::read_given(&bytes, config, notes)?;
+    tell_of_deprecated(|flag| given.contains(flag), notes);
     let discovers = !config.discovery_srv.is_empty() || !config.discovery_endpoints.is_empty();
     if discovers && config.initial_cluster == super::table::DEFAULT_INITIAL_CLUSTER {
         config.initial_cluster.clear();

@@ -3,6 +3,7 @@
 
 use super::gates;
 use super::gates::GATES;
+use super::removed::REMOVED;
 use super::table::{FLAGS, Flag, Section, Slot};
 use super::variable_of;
 use std::fmt::Write as _;
@@ -38,11 +39,11 @@ fn reference() -> String {
     put!(out, "Every setting is a flag, a variable and a key of the config file (`--config-file`, YAML or JSON).\n");
     put!(
         out,
-        "* A config file alone decides: other flags and variables are ignored, but for the two raft timeouts, which a file can't hold."
+        "* With a config file, flags and variables are ignored with a warning, except the flags of the two raft timeouts."
     );
     put!(out, "* Otherwise a flag or its variable; both together are refused. An empty variable counts as not given.");
-    put!(out, "* Durations are Go's on the command line (`300ms`, `1h2m`), whole nanoseconds in the file.");
-    put!(out, "* Keys are taken in any case, unknown ones ignored; of repeated ones the last counts.");
+    put!(out, "* Durations use Go's syntax (`300ms`, `1h2m`). In the file they may also be whole nanoseconds.");
+    put!(out, "* Keys match in any case, and the last of repeated keys wins. See [unknown keys](#unknown-keys).");
     put!(
         out,
         "* `ETCD_UNSUPPORTED_ARCH=ARCH` has to be set where etcd is not supported: other processors than amd64, arm64, ppc64le and s390x."
@@ -75,8 +76,38 @@ fn reference() -> String {
     for (_, name, stage, default) in GATES {
         put!(out, "| `{name}` | {default} | {} |", stage.name().to_lowercase());
     }
+    put!(out, "{UNKNOWN_KEYS}{REMOVED_FLAGS}");
+    put!(out, "| flag | replacement |\n|---|---|");
+    for removed in REMOVED {
+        put!(out, "| `--{}` | {} |", removed.name, removed.advice().replace('|', "\\|"));
+    }
     out
 }
+
+const UNKNOWN_KEYS: &str = "
+## Unknown keys
+
+Go etcd ignores keys that it does not know. Here each one causes a warning that names the right key, if there is one.
+Fix these keys before going back to Go etcd.
+
+* A key is applied if its meaning is clear: a flag's name (`client-cert-auth` or `peer-cert-file` at the top level), other
+  punctuation (`data_dir`, `dataDir`), a top-level key inside a TLS section, or up to two typing errors.
+* Such a key is never applied to `force-new-cluster`, `unsafe-no-fsync` or `v2-deprecation`. It is not applied to `name`,
+  `data-dir` or `wal-dir` if the directory that Go etcd would use already has a WAL.
+* If it contradicts the right key, the member does not start. It is ignored instead if it has a typing error or holds
+  the default value.
+* Keys inside an unknown section are not applied.
+* A value may be written as on the command line (`10m`, `'true'`, `a,b`), as a list where Go requires a comma-separated
+  string, and as a mapping for `feature-gates`. Go etcd rejects these forms, so they cause a warning too.
+";
+
+const REMOVED_FLAGS: &str = "
+## Flags of older releases
+
+These are accepted as flags, variables and file keys, with a warning. Renamed flags and feature gates take effect. The
+member does not start if the old and the new spelling have different values. A flag that turns on a removed feature, such
+as `--enable-v2=true`, is an error; the same variable or key is ignored with a warning.
+";
 
 /// A default as the file has it.
 fn in_file(flag: &Flag) -> String {

@@ -93,6 +93,11 @@ impl FeatureGates {
         self.enabled(gate) && self.explicit[gate as usize]
     }
 
+    /// Whether `gate` was set by its own name, rather than by default or through its stage.
+    pub fn is_explicit(&self, gate: Gate) -> bool {
+        self.explicit[gate as usize]
+    }
+
     /// Every gate, its stage and whether it is on; and the two that switch a stage, on when all of it is.
     pub fn all(&self) -> impl Iterator<Item = (String, &'static str, bool)> {
         let whole = |stage| GATES.iter().zip(&self.on).all(|((_, _, of, _), on)| *of != stage || *on);

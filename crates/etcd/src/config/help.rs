@@ -18,7 +18,7 @@ pub const USAGE: &str = "Usage:
 
   etcd --config-file
     Path to the server configuration file. With it, other flags and environment variables are ignored.
-    Durations in the file are whole nanoseconds (600000000000 for 10m); texts such as \"10m\" are for the command line.
+    Durations in the file are whole nanoseconds (600000000000) or, unlike in Go etcd, text such as \"10m\".
 ";
 
 /// The flags with defaults and explanations.

@@ -6,7 +6,8 @@
 //! yaml (file) ────────────┴─► table::Config ─ defaults ─► validate ─► the driver
 //! ```
 //!
-//! A setting whose feature this release lacks is refused by name: nobody shall believe that TLS is on when it is not.
+//! No setting is dropped silently. `removed` maps the flags of older releases to their replacements, and `keys`
+//! interprets file keys that Go etcd would ignore.
 
 mod cli;
 mod defaults;
@@ -14,6 +15,8 @@ pub mod documents;
 mod founders;
 pub mod gates;
 mod help;
+mod keys;
+mod removed;
 pub mod table;
 mod tls;
 pub mod url;

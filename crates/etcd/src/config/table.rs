@@ -2,7 +2,7 @@
 //! `ETCD_*` variables, the keys of the config file, the defaults and `--help`.
 //!
 //! A row: `field: Kind, "flag", "default", "key.in.file", "help";`. An empty flag name is a setting that only a file
-//! has; an empty key one that a file can't hold.
+//! has; an empty key one that Go etcd does not read from a file.
 
 use super::gates::FeatureGates;
 use super::url::Url;
@@ -297,9 +297,24 @@ impl Flag {
         FLAGS.iter().find(|f| f.name == name && !name.is_empty())
     }
 
+    /// Returns a name that identifies the setting: its flag's name, or its key if it has no flag.
+    pub fn id(&self) -> &'static str {
+        if self.name.is_empty() { self.key } else { self.name }
+    }
+
+    /// Returns the setting's key in the configuration file, or its flag's name if Go etcd has no key for it.
+    pub fn file_key(&self) -> &'static str {
+        if self.key.is_empty() { self.name } else { self.key }
+    }
+
     /// Whether it takes no following word.
     pub fn is_bool(&self) -> bool {
         matches!(self.slot, Slot::Bool(_))
+    }
+
+    /// Whether the value is a duration, which a configuration file gives in nanoseconds.
+    pub fn is_duration(&self) -> bool {
+        matches!(self.slot, Slot::Duration(_) | Slot::Nanoseconds(_))
     }
 
     /// Whether `config` holds another value than the default.

@@ -1,5 +1,6 @@
 //! Precedence, Go-style parsing and refusals, as an operator meets them.
 
+use super::removed::{REMOVED, Successor};
 use super::*;
 use crate::logging::{Level, Note, Settings};
 
@@ -70,7 +71,10 @@ fn wrong_flags_have_gos_texts() {
         ),
         ("--feature-gates=X=true", "invalid value \"X=true\" for flag -feature-gates: unrecognized feature gate: X"),
         ("--cors=", "invalid value \"\" for flag -cors: URL scheme must be http, https, unix, or unixs: "),
-        ("--v2-deprecation=not-yet", "invalid value \"not-yet\" for flag -v2-deprecation: invalid value \"not-yet\""),
+        (
+            "--v2-deprecation=not-yet",
+            "invalid value \"not-yet\" for flag -v2-deprecation: invalid value \"not-yet\"\nthe v2 store was removed in etcd 3.6; leave this flag out",
+        ),
     ] {
         assert_eq!(misuse(line), text, "{line}");
     }
@@ -97,7 +101,7 @@ fn a_file_alone_decides() {
     let l = loaded(&format!("--name=a --config-file={}", path.display()), &[("ETCD_MAX_TXN_OPS", "9")]);
     assert_eq!((l.failure, l.config.name.as_str(), l.config.max_txn_ops), (None, "from-file", 7));
     assert_eq!(l.config.progress_interval(), Duration::from_secs(5));
-    std::fs::write(&path, "grpc-keepalive-timeout: 5s\n").unwrap();
+    std::fs::write(&path, "grpc-keepalive-timeout: soon\n").unwrap();
     let l = loaded(&format!("--config-file={}", path.display()), &[]);
     assert!(matches!(&l.failure, Some(Failure::Verify(t)) if t.contains("cannot unmarshal string")), "{:?}", l.failure);
     std::fs::remove_dir_all(folder).unwrap();
@@ -442,4 +446,188 @@ fn deprecated_flags_are_warned_of_and_those_of_the_distant_past_dropped() {
     let raised = "raft-read-timeout increased to minimum value: 5s";
     assert_eq!(told("--raft-read-timeout=1s", &[]), [(Level::Info, raised.to_owned())]);
     assert_eq!(told("", &[]), []);
+}
+
+/// Loads a configuration file. `name` makes its path unique among the tests.
+fn from_yaml(name: &str, text: &str) -> Loaded {
+    let path = std::env::temp_dir().join(format!("oxetcd-{name}-{}.yaml", std::process::id()));
+    std::fs::write(&path, text).unwrap();
+    let loaded = loaded(&format!("--config-file={}", path.display()), &[]);
+    std::fs::remove_file(path).unwrap();
+    loaded
+}
+
+/// Returns the values of the fields of each warning.
+fn warnings(loaded: &Loaded) -> Vec<String> {
+    let fields = |note: &Note| {
+        let mut values: Vec<_> = note.fields.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        values.sort();
+        values.join(" ").replace('"', "")
+    };
+    loaded.notes.iter().filter(|note| note.level == Level::Warn).map(fields).collect()
+}
+
+#[test]
+fn removed_flags_take_effect_as_flags_variables_and_keys() {
+    for removed in REMOVED {
+        let (current, value, in_file) = match removed.successor {
+            Successor::Flag(name) => {
+                let (value, in_file) = another(table::Flag::named(name).unwrap());
+                (format!("--{name}={value}"), value, in_file)
+            }
+            Successor::Gate(gate) => (format!("--feature-gates={gate:?}=true"), "true", "true".into()),
+            Successor::Debug => ("--log-level=debug".into(), "true", "true".into()),
+            Successor::Obsolete(_) | Successor::Unsupported(_) => (String::new(), "false", "''".into()),
+        };
+        let (name, expected) = (removed.name, loaded(&current, &[]).config);
+        for old in [
+            loaded(&format!("--{name}={value}"), &[]),
+            loaded(&format!("--{name}={value} {current}"), &[]),
+            loaded("", &[(&variable_of(name), value)]),
+            from_yaml("removed", &format!("{name}: {in_file}")),
+        ] {
+            assert_eq!((&old.failure, &old.config), (&None, &expected), "{name}");
+            assert_eq!(warnings(&old).len(), 1, "{name}: {:?}", old.notes);
+        }
+    }
+    let line = "--experimental-initial-corrupt-check --experimental-watch-progress-notify-interval 5s --proxy off";
+    let kubeadm = verdict(line).unwrap();
+    assert!(kubeadm.enabled(Gate::InitialCorruptCheck) && kubeadm.progress_interval() == Duration::from_secs(5));
+    // 3.5 and 3.6 spell this key differently from its flag.
+    assert_eq!(from_yaml("removed", "experimental-snapshot-catch-up-entries: 7").config.snapshot_catchup_entries, 7);
+}
+
+#[test]
+fn old_and_new_spellings_must_agree() {
+    let conflict = |loaded: Loaded, both: &str| {
+        let text = format!("{both} are the same setting but have different values; remove one of them");
+        assert_eq!(loaded.failure, Some(Failure::Verify(text)));
+    };
+    conflict(
+        loaded("--experimental-compaction-batch-limit=1 --compaction-batch-limit=2", &[]),
+        "--experimental-compaction-batch-limit and --compaction-batch-limit",
+    );
+    conflict(
+        loaded("--feature-gates=InitialCorruptCheck=false", &[("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true")]),
+        "ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK and the feature gate InitialCorruptCheck",
+    );
+    conflict(
+        from_yaml("conflict", "client-cert-auth: true\nclient-transport-security: {client-cert-auth: false}"),
+        "client-cert-auth and client-transport-security.client-cert-auth",
+    );
+    let stage = verdict("--experimental-initial-corrupt-check=false --feature-gates=AllAlpha=true").unwrap();
+    assert!(!stage.enabled(Gate::InitialCorruptCheck) && stage.enabled(Gate::CompactHashCheck));
+    assert_eq!(verdict("--debug --log-level=warn").unwrap().log_level, "warn");
+    assert_eq!(from_yaml("conflict", "log-output: default\nlog-outputs: [stdout]").config.log_outputs, ["stdout"]);
+}
+
+#[test]
+fn removed_features_name_their_replacement() {
+    assert!(misuse("--enable-v2").ends_with("use the v3 API, over gRPC or as JSON under /v3/"));
+    assert!(misuse("--proxy=on").contains("etcd grpc-proxy start"));
+    assert!(misuse("--discovery https://a/b").contains("--discovery-endpoints"));
+    assert!(misuse("--experimental-corrupt-check-time=x").starts_with("invalid value \"x\" for flag -experimental-"));
+    // Go etcd 3.7 starts with these.
+    for old in [loaded("", &[("ETCD_ENABLE_V2", "true")]), from_yaml("features", "enable-v2: true")] {
+        assert!(old.failure.is_none() && warnings(&old)[0].contains("use the v3 API"), "{old:?}");
+    }
+}
+
+#[test]
+fn every_flag_name_is_accepted_as_a_top_level_key() {
+    let is_never_guessed = |flag: &table::Flag| flag.section == table::Section::Unsafe || flag.name == "v2-deprecation";
+    for flag in table::FLAGS.iter().filter(|flag| !flag.name.is_empty()) {
+        let (value, in_file) = another(flag);
+        for key in [flag.name.to_owned(), variable_of(flag.name)] {
+            let (mut expected, mut config) = (Config::default(), Config::default());
+            if key.eq_ignore_ascii_case(flag.key) || !is_never_guessed(flag) {
+                flag.set(&mut expected, value).unwrap();
+            }
+            assert_eq!(read_file(&format!("{key}: {in_file}"), &mut config), Ok(()), "{key}");
+            assert_eq!(config, expected, "{key}");
+        }
+    }
+}
+
+#[test]
+fn misplaced_and_misspelled_keys_are_applied_with_a_warning() {
+    let (client, peer) = ("client-transport-security", "peer-transport-security");
+    for (text, flag, applied_as) in [
+        ("client-cert-auth: true", "--client-cert-auth", format!("{client}.client-cert-auth")),
+        ("client-cert-auht: true", "--client-cert-auth", format!("{client}.client-cert-auth")),
+        ("clientTransportSecurity: {certFile: a}", "--cert-file=a", format!("{client}.cert-file")),
+        ("client-transport-securty: {key-file: a}", "--key-file=a", format!("{client}.key-file")),
+        ("client-transport-security: {ca-file: a}", "--trusted-ca-file=a", format!("{client}.trusted-ca-file")),
+        ("peer-transport-security: {peer-key-file: a}", "--peer-key-file=a", format!("{peer}.key-file")),
+        ("peer-transport-security: {cert-allowed-cn: a}", "--peer-cert-allowed-cn=a", format!("{peer}.allowed-cn")),
+        ("peer-transport-security: {client-crl-file: a}", "--peer-crl-file=a", "peer-crl-file".into()),
+        ("peer-transport-security: {tls-min-version: TLS1.3}", "--tls-min-version=TLS1.3", "tls-min-version".into()),
+        ("ClientTLSInfo: {CRLFile: a}", "--client-crl-file=a", "client-crl-file".into()),
+        ("discovery-config: {cacert: a}", "--discovery-cacert=a", "discovery-config.client.secure.cacert".into()),
+        ("quota-backend-byte: 7", "--quota-backend-bytes=7", "quota-backend-bytes".into()),
+    ] {
+        let file = from_yaml("misplaced", text);
+        assert_eq!((&file.failure, &file.config), (&None, &loaded(flag, &[]).config), "{text}");
+        assert!(
+            matches!(&warnings(&file)[..], [one] if one.starts_with(&format!("applied-as={applied_as} "))),
+            "{text}"
+        );
+    }
+}
+
+#[test]
+fn unclear_keys_are_ignored_with_a_warning() {
+    for (text, warning) in [
+        ("zzz: secret", "key=zzz"),
+        ("game: a", "did-you-mean=name key=game"),
+        ("tls: {cert-file: a}", "did-you-mean=client-transport-security.cert-file key=tls.cert-file"),
+        ("socket-options: {zzz: 1}", "key=socket-options.zzz"),
+        ("advertise-peer-urls: a", "did-you-mean=advertise-client-urls key=advertise-peer-urls"),
+        ("force_new_cluster: true", "did-you-mean=force-new-cluster key=force_new_cluster"),
+        ("max-wals: 5\nmax-wals2: 7", "did-you-mean=max-wals key=max-wals2"),
+        ("max_wals: many", "did-you-mean=max-wals key=max_wals"),
+    ] {
+        let file = from_yaml("unclear", text);
+        assert_eq!((&file.failure, &file.config), (&None, &Config::default()), "{text}");
+        assert_eq!(warnings(&file), [warning]);
+    }
+}
+
+#[test]
+fn security_settings_that_cannot_be_applied_prevent_the_start() {
+    for text in ["client-cert-auth: maybe", "peer-transport-security:\nclient-cert-auth: true"] {
+        assert!(matches!(from_yaml("security", text).failure, Some(Failure::Verify(_))), "{text}");
+    }
+    let beside = loaded("--config-file=/dev/null --client-cert-auth", &[("ETCD_TRUSTED_CA_FILE", "a"), ("HOME", "b")]);
+    assert_eq!(warnings(&beside), ["ignored=[--client-cert-auth,ETCD_TRUSTED_CA_FILE]"]);
+}
+
+#[test]
+fn a_misspelled_key_does_not_move_a_member_away_from_its_wal() {
+    let folder = std::env::temp_dir().join(format!("oxetcd-moved-{}", std::process::id()));
+    let text = format!("data-dir: {}\nwal_dir: elsewhere", folder.display());
+    assert_eq!(from_yaml("moved", &text).config.wal_dir, "elsewhere");
+    std::fs::create_dir_all(folder.join("member/wal")).unwrap();
+    std::fs::write(folder.join("member/wal/0.wal"), "").unwrap();
+    assert_eq!(from_yaml("moved", &text).config.wal_dir, "");
+    std::fs::remove_dir_all(folder).unwrap();
+}
+
+#[test]
+fn file_values_may_be_written_as_on_the_command_line() {
+    for (text, flag) in [
+        ("grpc-keepalive-timeout: 5s", "--grpc-keepalive-timeout=5s"),
+        ("pre-vote: 'false'", "--pre-vote=false"),
+        ("max-txn-ops: '7'", "--max-txn-ops=7"),
+        ("auto-compaction-retention: 8", "--auto-compaction-retention=8"),
+        ("cipher-suites: a, b", "--cipher-suites=a,b"),
+        ("log-outputs: stdout", "--log-outputs=stdout"),
+        ("listen-metrics-urls: ['http://a:1', 'http://b:1']", "--listen-metrics-urls=http://a:1,http://b:1"),
+        ("feature-gates: {PriorityRequest: true}", "--feature-gates=PriorityRequest=true"),
+    ] {
+        let file = from_yaml("values", text);
+        assert_eq!((&file.failure, &file.config), (&None, &loaded(flag, &[]).config), "{text}");
+        assert_eq!(warnings(&file).len(), 1, "{text}");
+    }
+    assert!(from_yaml("values", "initial-cluster-token: 010").failure.is_some());
 }

@@ -1,26 +1,32 @@
-//! The config file: YAML, read as Go's `sigs.k8s.io/yaml` reads it (through JSON: keys in any case, unknown keys
-//! ignored, the last of repeated keys wins, numbers and texts are not taken for each other).
+//! The configuration file, in YAML or JSON.
+//!
+//! A first pass reads it as Go's `sigs.k8s.io/yaml` does: keys match in any case, and the last of repeated keys wins.
+//! It also accepts values of the wrong type that are valid for the flag, such as `10m` for a duration. A second pass
+//! handles the keys that Go ignores: each is applied if its meaning is clear (see `keys`), and each causes a warning.
 
 use super::cli::Failure;
-
-use super::table::{Config, FLAGS, Flag, Slot};
+use super::has_log;
+use super::keys::{self, Meaning};
+use super::removed::{Sources, Successor};
+use super::table::{Config, FLAGS, Flag, Section, Slot};
 use super::yaml_lines;
+use crate::logging::{Level, Note};
 use serde_json::{Map, Value};
 use serde_saphyr::DuplicateKeyPolicy;
 
-/// Applies the file's settings.
+/// Applies the file's settings to `config`.
 ///
 /// # Errors
-/// The first thing wrong with it, in etcd's words.
+/// The first problem with the file, in etcd's words where it has any.
 pub fn read(text: &str, config: &mut Config) -> Result<(), Failure> {
-    read_given(text, config).map(drop)
+    read_given(text, config, &mut Vec::new()).map(drop)
 }
 
-/// As [`read`]; answers the keys that the file gave, as the table has them.
+/// As [`read`], but adds warnings to `notes` and returns which settings the file gave.
 ///
 /// # Errors
 /// As [`read`].
-pub fn read_given(text: &str, config: &mut Config) -> Result<Vec<&'static str>, Failure> {
+pub fn read_given(text: &str, config: &mut Config, notes: &mut Vec<Note>) -> Result<Sources, Failure> {
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::LastWins,
         legacy_octal_numbers: true,
@@ -40,10 +46,12 @@ pub fn read_given(text: &str, config: &mut Config) -> Result<Vec<&'static str>, 
         })?
     };
     match document {
-        Value::Null => Ok(Vec::new()),
+        Value::Null => Ok(Sources::default()),
         Value::Object(settings) => {
-            let mut given = Vec::new();
-            object(&settings, "", config, &mut given).map(|()| given)
+            let mut reader = Reader { config, notes, sources: Sources::default(), unknown: Vec::new() };
+            reader.known_keys(&settings, "")?;
+            reader.unknown_keys(settings.get("peer-transport-security").is_some_and(Value::is_null))?;
+            Ok(reader.sources)
         }
         other => Err(decoding(&format!("cannot unmarshal {} into Go value of type embed.configYAML", kind(&other)))),
     }
@@ -53,31 +61,149 @@ fn decoding(text: &str) -> Failure {
     Failure::Verify(format!("error unmarshaling JSON: while decoding JSON: json: {text}"))
 }
 
-fn object(
-    settings: &Map<String, Value>,
-    prefix: &str,
-    config: &mut Config,
-    given: &mut Vec<&'static str>,
-) -> Result<(), Failure> {
-    for (key, value) in settings {
-        let path = format!("{prefix}{}", key.to_lowercase());
-        if value.is_null() {
-            continue;
-        }
-        if let Some(flag) = FLAGS.iter().find(|f| f.key == path) {
-            setting(flag, value, config)?;
-            given.push(flag.key);
-            continue;
-        }
-        let below = format!("{path}.");
-        if FLAGS.iter().any(|f| f.key.starts_with(&below)) {
-            match value {
-                Value::Object(settings) => object(settings, &below, config, given)?,
-                other => return Err(mismatch(&path, &kind(other), group_type(&path))),
+struct Reader<'a> {
+    config: &'a mut Config,
+    notes: &'a mut Vec<Note>,
+    sources: Sources,
+    /// Paths and values of the keys that Go ignores.
+    unknown: Vec<(String, &'a Value)>,
+}
+
+impl<'a> Reader<'a> {
+    /// Applies the keys that Go knows, and collects the others.
+    fn known_keys(&mut self, settings: &'a Map<String, Value>, prefix: &str) -> Result<(), Failure> {
+        for (key, value) in settings {
+            let written = format!("{prefix}{key}");
+            let path = written.to_lowercase();
+            let below = format!("{path}.");
+            let flag = FLAGS.iter().find(|flag| !flag.key.is_empty() && flag.key == path);
+            let is_section = FLAGS.iter().any(|flag| flag.key.starts_with(&below));
+            match (flag, value) {
+                (_, Value::Null) if flag.is_some() || is_section => {}
+                (Some(flag), _) => {
+                    self.notes.extend(lenient_setting(flag, value, self.config)?);
+                    // An empty string is a placeholder, as in etcd's sample file.
+                    if value != "" {
+                        self.sources.record(flag.id(), flag.key.to_owned());
+                    }
+                }
+                (None, Value::Object(settings)) if is_section => self.known_keys(settings, &below)?,
+                (None, other) if is_section => return Err(mismatch(&path, &kind(other), group_type(&path))),
+                (None, Value::Object(settings))
+                    if !settings.is_empty() && !matches!(keys::meaning(&written), Meaning::Setting(_)) =>
+                {
+                    self.known_keys(settings, &format!("{written}."))?;
+                }
+                (None, _) => self.unknown.push((written, value)),
             }
         }
+        Ok(())
     }
-    Ok(())
+
+    /// Warns about each collected key, and applies those whose meaning is clear.
+    fn unknown_keys(&mut self, peer_section_is_empty: bool) -> Result<(), Failure> {
+        // Go has ignored these keys until now, so applying one could abandon the member's data.
+        let has_data = has_log(self.config);
+        let moves_data = |flag: &Flag| has_data && matches!(flag.name, "name" | "data-dir" | "wal-dir");
+        let is_risky =
+            |flag: &Flag| flag.section == Section::Unsafe || flag.name == "v2-deprecation" || moves_data(flag);
+        for (path, value) in std::mem::take(&mut self.unknown) {
+            let note = match keys::meaning(&path) {
+                Meaning::Removed(removed) => {
+                    let mut text = flag_text(value).unwrap_or_else(|| value.to_string());
+                    let successor = match removed.successor {
+                        Successor::Flag(name) => Flag::named(name),
+                        _ => None,
+                    };
+                    if successor.is_some_and(|flag| self.yields(flag, value)) || value.is_null() {
+                        ignored(&path, successor)
+                    } else {
+                        if value.is_number() && successor.is_some_and(Flag::is_duration) {
+                            text = format!("{}ns", signed(value).map_or(text, |number| number.to_string()));
+                        }
+                        self.sources.apply_removed(self.config, removed, &path, &text).map_err(Failure::Verify)?
+                    }
+                }
+                Meaning::Typo(flag) if self.sources.contains(flag.id()) => ignored(&path, Some(flag)),
+                Meaning::Setting(flag) | Meaning::Typo(flag) if is_risky(flag) || self.yields(flag, value) => {
+                    ignored(&path, Some(flag))
+                }
+                Meaning::Setting(flag) | Meaning::Typo(flag) => {
+                    if peer_section_is_empty && keys::side(flag) == Some("client") && !path.contains('.') {
+                        return Err(Failure::Verify(format!(
+                            "{path} is at the top level and peer-transport-security is empty; indent the key under \
+                             client-transport-security or peer-transport-security"
+                        )));
+                    }
+                    self.misplaced(&path, flag, value)?
+                }
+                Meaning::Unknown(similar) => ignored(&path, similar),
+            };
+            self.notes.push(note);
+        }
+        Ok(())
+    }
+
+    /// Whether an unknown key's value is only a placeholder: null, or the default of a setting that is given elsewhere.
+    fn yields(&self, flag: &Flag, value: &Value) -> bool {
+        let mut config = Config::default();
+        let is_default = lenient_setting(flag, value, &mut config).is_ok() && config == Config::default();
+        value.is_null() || (is_default && self.sources.contains(flag.id()))
+    }
+
+    /// Applies a key that stands for `flag`, and returns the warning to log.
+    fn misplaced(&mut self, path: &str, flag: &'static Flag, value: &Value) -> Result<Note, Failure> {
+        let mut changed = self.config.clone();
+        if lenient_setting(flag, value, &mut changed).is_err() {
+            return match flag.section {
+                Section::Security | Section::Auth => {
+                    Err(Failure::Verify(format!("invalid value for {path}, which stands for {}", flag.file_key())))
+                }
+                _ => Ok(ignored(path, Some(flag))),
+            };
+        }
+        self.sources.merge(self.config, changed, flag.id(), path).map_err(Failure::Verify)?;
+        let note = Note::new(Level::Warn, "applying a configuration file key that Go etcd would ignore");
+        Ok(note.text("key", path).text("applied-as", flag.file_key()))
+    }
+}
+
+/// Returns the warning for a key without effect. The value is left out because it may be a secret.
+fn ignored(path: &str, similar: Option<&Flag>) -> Note {
+    let note = Note::new(Level::Warn, "ignoring unknown configuration file key").text("key", path);
+    match similar {
+        Some(flag) => note.text("did-you-mean", flag.file_key()),
+        None => note,
+    }
+}
+
+/// Sets `flag` from a value of the type that Go requires, or else from one that is valid on the command line. Returns a
+/// warning in the second case.
+fn lenient_setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<Option<Note>, Failure> {
+    let Err(failure) = setting(flag, value, config) else { return Ok(None) };
+    // YAML has already changed an unquoted `010`, `1.10` or `no`, so such a value cannot serve as a name or a password.
+    let is_lossy = matches!(flag.slot, Slot::Text(_) | Slot::List(_) | Slot::Set(_))
+        && (value.is_boolean() || (value.is_number() && flag.name != "auto-compaction-retention"));
+    let is_map = value.is_object() && !matches!(flag.slot, Slot::Gates(_));
+    match flag_text(value).filter(|_| !is_lossy && !is_map).map(|text| flag.set(config, &text)) {
+        Some(Ok(())) => {
+            let note = Note::new(Level::Warn, "accepting a configuration file value that Go etcd would reject");
+            Ok(Some(note.text("key", flag.file_key()).text("expected-type", go_type(flag))))
+        }
+        _ => Err(failure),
+    }
+}
+
+/// Returns a value as it would be written on the command line: `[a, b]` is `a,b` and `{a: true}` is `a=true`.
+fn flag_text(value: &Value) -> Option<String> {
+    let items: Option<Vec<String>> = match value {
+        Value::Null => None,
+        Value::Bool(_) | Value::Number(_) => Some(vec![value.to_string()]),
+        Value::String(text) => Some(text.split(',').map(|item| item.trim().to_owned()).collect()),
+        Value::Array(items) => items.iter().map(|item| item.as_str().map(str::to_owned)).collect(),
+        Value::Object(pairs) => pairs.iter().map(|(key, value)| Some(format!("{key}={}", value.as_bool()?))).collect(),
+    };
+    items.map(|items| items.join(","))
 }
 
 fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), Failure> {

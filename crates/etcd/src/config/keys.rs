@@ -1,0 +1,125 @@
+//! Finds the setting that an unknown key of the configuration file was meant for.
+//!
+//! Go etcd ignores unknown keys. With `client-cert-auth: true` at the top level, where the flag's name suggests it, Go
+//! serves clients that have no certificate.
+
+use super::removed::{REMOVED, Removed};
+use super::table::{FLAGS, Flag, Section};
+use std::sync::LazyLock;
+
+/// Longer keys are not compared with the known ones, in bytes. The longest known key has 56.
+const KEY_BYTES_MAX: usize = 128;
+
+/// What an unknown key stands for.
+#[derive(Clone, Copy, Debug)]
+pub enum Meaning {
+    /// A setting, in the wrong place or with other punctuation or case.
+    Setting(&'static Flag),
+    /// A setting, with a typing error.
+    Typo(&'static Flag),
+    /// A key of an older etcd.
+    Removed(&'static Removed),
+    /// Nothing certain. Holds the most similar setting, if any is similar.
+    Unknown(Option<&'static Flag>),
+}
+
+/// Every accepted spelling of every setting, normalized. If two settings share one, the first wins.
+static SPELLINGS: LazyLock<Vec<(String, &'static Flag)>> = LazyLock::new(|| {
+    let own = FLAGS.iter().flat_map(|flag| [flag.key, flag.name].map(|spelling| (normalize(spelling), flag)));
+    let other = FLAGS.iter().flat_map(|flag| variants(flag).into_iter().map(move |path| (normalize(&path), flag)));
+    let mut seen = std::collections::BTreeSet::from([String::new()]);
+    own.chain(other).filter(|(spelling, _)| seen.insert(spelling.clone())).collect()
+});
+
+/// Interprets a key that Go etcd would ignore. `path` has the keys of the enclosing mappings in front, joined by dots.
+pub fn meaning(path: &str) -> Meaning {
+    if path.len() > KEY_BYTES_MAX {
+        return Meaning::Unknown(None);
+    }
+    let normal = normalize(path);
+    if let Some(flag) = exactly(&normal) {
+        return Meaning::Setting(flag);
+    }
+    if let Some(removed) = REMOVED.iter().find(|removed| normalize(removed.name) == normal) {
+        return Meaning::Removed(removed);
+    }
+    let (section, leaf) = path.rsplit_once('.').map_or((String::new(), path), |(above, leaf)| (normalize(above), leaf));
+    let by_leaf = exactly(&normalize(leaf));
+    // A top-level setting that is indented too far. The client's TLS settings are excluded, because in the peer section
+    // they may be meant for either side.
+    if let Some(flag) = by_leaf.filter(|flag| section.ends_with("transportsecurity") && side(flag) != Some("client")) {
+        return Meaning::Setting(flag);
+    }
+    let mut ranked: Vec<_> = SPELLINGS.iter().map(|(spelling, flag)| (distance(&normal, spelling), *flag)).collect();
+    ranked.sort_by_key(|(distance, _)| *distance);
+    let (least, nearest) = ranked[0];
+    let is_unique = ranked.iter().all(|(distance, flag)| *distance > least || flag.id() == nearest.id());
+    let length = normalize(leaf).len();
+    // One error in six letters, and two at most: `name` is a setting, and `game` is not a misspelling of it.
+    if is_unique && least <= (length / 6).min(2) {
+        return Meaning::Typo(nearest);
+    }
+    Meaning::Unknown(by_leaf.or((least <= length.div_ceil(2)).then_some(nearest)))
+}
+
+/// Returns `client` or `peer` for a TLS setting that exists once for each.
+pub fn side(flag: &Flag) -> Option<&'static str> {
+    let is_of = |side: &&str| flag.key.starts_with(side) || flag.name.starts_with(side);
+    ["client", "peer"].into_iter().find(is_of).filter(|_| flag.section == Section::Security)
+}
+
+fn exactly(normal: &str) -> Option<&'static Flag> {
+    SPELLINGS.iter().find(|(spelling, _)| spelling == normal).map(|(_, flag)| *flag)
+}
+
+/// Drops case, punctuation and the prefix of a variable, so that `ETCD_DATA_DIR`, `--data-dir` and `dataDir` are equal.
+fn normalize(key: &str) -> String {
+    let key = key.to_lowercase();
+    key.strip_prefix("etcd_").unwrap_or(&key).replace(['-', '_', '.', ' '], "")
+}
+
+/// Returns the paths, other than its key and its flag's name, under which users write a setting.
+fn variants(flag: &Flag) -> Vec<String> {
+    let leaf = flag.key.rsplit('.').next().unwrap_or_default();
+    if flag.key.starts_with("discovery-config.") {
+        let sections = ["discovery-config", "discovery-config.client"];
+        let leaves = [leaf, flag.name].into_iter().filter(|leaf| !leaf.is_empty());
+        return leaves.flat_map(|leaf| sections.map(|section| format!("{section}.{leaf}"))).collect();
+    }
+    let Some(side) = side(flag) else { return Vec::new() };
+    let leaves = match leaf {
+        // Go has no key for the revocation list, but reads it under its field name, `ClientTLSInfo.CRLFile`.
+        "" => vec!["crl-file", "client-crl-file"],
+        "trusted-ca-file" => vec![leaf, "ca-file"],
+        "allowed-cn" => vec![leaf, "cert-allowed-cn"],
+        _ => vec![leaf],
+    };
+    let mut paths: Vec<String> = leaves.iter().map(|leaf| format!("{side}-{leaf}")).collect();
+    if side == "client" {
+        // As on the command line, a TLS setting without a side is the client's.
+        paths.extend(leaves.iter().map(|leaf| (*leaf).to_owned()));
+    }
+    for leaf in leaves.into_iter().chain([flag.name]).filter(|leaf| !leaf.is_empty()) {
+        paths.extend([format!("{side}-transport-security.{leaf}"), format!("{side}-tls-info.{leaf}")]);
+    }
+    paths
+}
+
+/// Returns the number of insertions, deletions, substitutions and swaps of neighbors that turn `a` into `b`.
+fn distance(a: &str, b: &str) -> usize {
+    let (a, b) = (a.as_bytes(), b.as_bytes());
+    let mut rows: [Vec<usize>; 3] = std::array::from_fn(|_| (0..=b.len()).collect());
+    for i in 1..=a.len() {
+        rows.rotate_left(1);
+        let [older, previous, row] = &mut rows;
+        row[0] = i;
+        for j in 1..=b.len() {
+            let substitution = previous[j - 1] + usize::from(a[i - 1] != b[j - 1]);
+            row[j] = substitution.min(previous[j] + 1).min(row[j - 1] + 1);
+            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
+                row[j] = row[j].min(older[j - 2] + 1);
+            }
+        }
+    }
+    rows[2][b.len()]
+}
