@@ -297,7 +297,6 @@ fn misuse_is_told_as_go_tells_it() {
         "completion",
         "completion foo",
         "backup",
-        "check v2store",
         "snapshot save a",
     ] {
         let [theirs, ours] = [&go, &our_etcdutl()].map(|program| {

@@ -2,13 +2,16 @@
 //! downgrade. Needs `OXETCD_REFERENCE`.
 
 use api::pb::etcdserverpb as pb;
-use oxetcd_tests::ask;
-use oxetcd_tests::cluster::Seats;
+use oxetcd_tests::cluster::{Cluster, Seats, plan};
 use oxetcd_tests::history::History;
-use oxetcd_tests::places::{Reference, our_etcd};
-use oxetcd_tests::process::{Launch, Server};
+use oxetcd_tests::places::{Reference, built, go_etcd, our_etcd};
+use oxetcd_tests::process::{Launch, Server, run, text};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
+use oxetcd_tests::{ask, web};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 async fn write(history: &mut History, server: &Server) {
@@ -125,4 +128,86 @@ async fn down_to_3_6_by_etcds_own_procedure() {
     let server = launch.start();
     history.verify(&server).await;
     server.stop();
+}
+
+const DROP_V2: &str = "--v2-deprecation=write-only-drop-data";
+
+/// Sends a v2 request and returns the body of its response.
+fn v2(server: &Server, method: &str, path: &str, body: &str) -> String {
+    let kind = if body.starts_with('{') { "application/json" } else { "application/x-www-form-urlencoded" };
+    let reply = web::send(&server.client_address(), method, &format!("/v2/{path}"), &[("Content-Type", kind)], body);
+    assert!((200..300).contains(&reply.status), "{method} {path}: {}", reply.shown());
+    reply.body
+}
+
+/// Returns the name, size and checksum of every file of a member.
+fn files(data: &Path) -> BTreeMap<PathBuf, (usize, u32)> {
+    let entries = ["member/snap", "member/wal"].map(|dir| std::fs::read_dir(data.join(dir)).expect("a member's files"));
+    let describe = |path: PathBuf| {
+        let bytes = std::fs::read(&path).expect("a readable file");
+        (path, (bytes.len(), crc32c::crc32c(&bytes)))
+    };
+    entries.into_iter().flatten().map(|entry| describe(entry.expect("a directory entry").path())).collect()
+}
+
+#[test]
+fn v2_data_prevents_the_start_until_it_is_deleted_or_dropped() {
+    let Some(go) = go_etcd("3.5") else { return };
+    // The data is only in the WAL, or mostly in a `.snap` file.
+    for snapshot_count in [100_000, 4] {
+        let folder = TempDir::new("v2-data");
+        let data = folder.join("data");
+        let mut old =
+            Launch::new(&go, &data).with_flags(&["--enable-v2", &format!("--snapshot-count={snapshot_count}")]);
+        let server = old.start();
+        for key in ["a", "dir/b", "dir/c", "_hidden", "deleted"] {
+            v2(&server, "PUT", &format!("keys/{key}"), "value=%FF1");
+        }
+        v2(&server, "POST", "keys/queue", "value=1");
+        v2(&server, "DELETE", "keys/deleted", "");
+        v2(&server, "PUT", "auth/roles/reader", r#"{"role":"reader"}"#);
+        server.stop();
+
+        let before = files(&data);
+        let ours = Launch { flags: Vec::new(), ..old.clone().with_binary(&our_etcd()) };
+        let refusal = ours.try_start().expect_err("v2 data would be lost");
+        assert!(refusal.log.contains("holds 5 v2 keys, 1 v2 role.") && refusal.log.contains(DROP_V2), "{refusal}");
+        let etcdutl = built(&["etcdutl"]).join("etcdutl");
+        let check = || run(Command::new(&etcdutl).args(["check", "v2store", "--data-dir"]).arg(&data));
+        assert!(text(&check().stderr).contains("5 v2 keys, 1 v2 role"), "{:?}", check());
+        assert_eq!((refusal.code, files(&data)), (Some(1), before));
+
+        if snapshot_count == 4 {
+            ours.clone().with_flags(&[DROP_V2]).try_start().expect("the flag allows it").stop();
+        } else {
+            let server = old.try_start().expect("3.5 still takes its directory");
+            for path in
+                ["keys/a", "keys/dir?recursive=true", "keys/_hidden", "keys/queue?recursive=true", "auth/roles/reader"]
+            {
+                v2(&server, "DELETE", path, "");
+            }
+            server.stop();
+            assert!(check().status.success(), "{:?}", check());
+            ours.try_start().expect("no v2 data is left");
+        }
+    }
+}
+
+#[test]
+fn a_snapshot_with_v2_data_is_refused_unless_it_is_to_be_dropped() {
+    let Some(go) = go_etcd("3.5") else { return };
+    let folder = TempDir::new("v2-snapshot");
+    let mut launches = plan(&go, folder.path(), 3);
+    let late = launches.pop().expect("there are three").with_binary(&our_etcd());
+    let flags = ["--enable-v2", "--snapshot-count=4", "--experimental-snapshot-catchup-entries=1"];
+    let launches: Vec<Launch> = launches.into_iter().map(|launch| launch.with_flags(&flags)).collect();
+    let cluster = Cluster::start(&launches).expect("two of three are a quorum");
+    (0..12).for_each(|_| drop(v2(&cluster.members[0], "PUT", "keys/a", "value=1")));
+    cluster.wait_for_log("compacted Raft logs");
+
+    let refusing = oxetcd_tests::program::Program::start("etcd", late.command());
+    refusing.complains("refusing a snapshot from the leader because it holds v2 data");
+    drop(refusing);
+    let server = late.with_flags(&[DROP_V2]).try_start().expect("the flag allows it");
+    assert!(server.wait_for_log("discarding v2 data", Duration::from_secs(120)), "{}", server.log());
 }

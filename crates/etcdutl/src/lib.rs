@@ -1,7 +1,7 @@
 //! The offline tool, and what `etcdctl` shares with it.
 //!
 //! * [`table`] prints tables as Go's tools do; [`prompt`] asks for passwords, and [`terminal`] sets the modes for that.
-//! * `status`, `hashkv`, `restore`, `defrag`, `migrate`, `recover`, `auth`, `bbolt` are the commands; [`PROGRAM`] is their table.
+//! * `status`, `hashkv`, `restore`, `defrag`, `migrate`, `recover`, `auth`, `bbolt`, `check` are the commands; [`PROGRAM`] is their table.
 //! * [`dump`] has etcd's tools for developers.
 //!
 //! Invariants: files are damaged until proved otherwise (an error names the cause, nothing panics); a command that reads
@@ -10,6 +10,7 @@
 
 mod auth;
 mod bbolt;
+mod check;
 mod checksum;
 mod cluster;
 mod defrag;
@@ -62,6 +63,7 @@ pub static PROGRAM: Program = Program {
 const COMMANDS: &[Command] = &[
     auth::COMMAND,
     bbolt::COMMAND,
+    check::COMMAND,
     Command {
         usage: "recover <data dir>[=<wal dir>] [data dir...] [--data-dir {output dir}] [options]",
         short: "Finds the member that has most, and makes a new cluster of what it has",

@@ -124,6 +124,14 @@ impl Standing {
         self.entries.get(usize::try_from(at).ok()?).map(|entry| entry.term)
     }
 
+    /// Returns the member's v2 keys, users and roles.
+    ///
+    /// # Errors
+    /// The newest `.snap` file cannot be read.
+    pub fn v2_data(&self) -> Result<store::V2Data, String> {
+        server::v2::find(&RealDisk::shared(), &Layout::new(&self.dir, None), self.snapshot, &self.entries)
+    }
+
     /// Ids of those who vote.
     pub fn voters(&self) -> Vec<u64> {
         self.members.values().filter(|member| !member.is_learner).map(|member| member.id).collect()

@@ -23,6 +23,7 @@ pub mod member;
 pub mod read;
 mod request;
 mod tokens;
+pub mod v2;
 mod watch_access;
 
 pub use access::Who;

@@ -30,6 +30,7 @@ mod spans;
 mod store;
 mod tree;
 mod v2;
+mod v2_data;
 pub mod validate;
 mod verify;
 pub mod watch;
@@ -49,3 +50,4 @@ pub use members::{ChangeContext, Downgrade, Member, member_json, promotion_json}
 pub use published::Published;
 pub use store::{Checkpoint, Defragment, Options, REVISION_MAX, Store, stored_index};
 pub use v2::v2_snapshot_json;
+pub use v2_data::V2Data;

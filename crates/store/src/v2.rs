@@ -27,7 +27,7 @@ fn parse(mut data: &[u8]) -> Option<(u64, String, String, String)> {
             (1, WireType::Varint) => id = decode_varint(&mut data).ok()?,
             (2..=4, WireType::LengthDelimited) => {
                 let len = usize::try_from(decode_varint(&mut data).ok()?).ok().filter(|l| *l <= data.len())?;
-                texts[tag as usize - 2] = std::str::from_utf8(&data[..len]).ok()?.to_owned();
+                texts[tag as usize - 2] = String::from_utf8_lossy(&data[..len]).into_owned();
                 data.advance(len);
             }
             _ => skip_field(wire, tag, &mut data, DecodeContext::default()).ok()?,

@@ -40,7 +40,13 @@ pub const CONF_CHANGES: Target = Target {
 
 pub const V2_ENTRIES: Target = Target {
     name: "v2-entries",
-    covers: &["store/v2.rs::parse", "store/v2.rs::translate", "store/entry.rs::is_v2"],
+    covers: &[
+        "store/v2.rs::parse",
+        "store/v2.rs::translate",
+        "store/entry.rs::is_v2",
+        "store/v2_data.rs::of",
+        "store/v2_data.rs::from_snapshot",
+    ],
     shape: Shape::Proto(0),
     corpus: v2_corpus,
     run: v2_entries,
@@ -261,13 +267,20 @@ fn v2_corpus() -> Vec<Vec<u8>> {
         request("PUT", "/0/version", "3.5.0"),
         request("PUT", "/0/members/8e9e05c52164694d/attributes", r#"{"name":"a","clientURLs":["http://a:1"]}"#),
         request("QGET", "/1/x", ""),
+        request("PUT", "/1/x", "y"),
+        br#"{"Root":{"Path":"/","Value":"","Children":{"a":{"Path":"/1/a","Value":"b","Children":null}}}}"#.to_vec(),
     ]
 }
 
 fn v2_entries(input: &[u8]) -> bool {
+    let snapshot = store::V2Data::from_snapshot(input);
+    let is_snapshot = snapshot.is_ok();
+    let mut data = snapshot.unwrap_or_default();
+    data.apply(&entry(1, input.to_vec()));
+    assert!(data.is_empty() || is_snapshot || store::V2Data::is_written_by(&entry(1, input.to_vec())));
     store::is_v2(&entry(1, input.to_vec()));
     let mut store = store();
-    named(store.apply(&entry(1, input.to_vec()))).is_some() && settle(&mut store)
+    (named(store.apply(&entry(1, input.to_vec()))).is_some() && settle(&mut store)) || is_snapshot
 }
 
 /// A record of the page store.

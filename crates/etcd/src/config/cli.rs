@@ -246,7 +246,7 @@ fn from_flags_and_env(
         }
     }
     raise_timeouts(config, notes);
-    tell_of_deprecated(|flag| used.contains(flag), notes);
+    tell_of_deprecated(config, |flag| used.contains(flag), notes);
     if config.discovery_fallback == "proxy" {
         return Err(Failure::Verify(
             "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"".into(),
@@ -268,9 +268,9 @@ fn from_flags_and_env(
 }
 
 /// Flag and key have the same name.
-fn tell_of_deprecated(is_given: impl Fn(&str) -> bool, notes: &mut Vec<Note>) {
+fn tell_of_deprecated(config: &Config, is_given: impl Fn(&str) -> bool, notes: &mut Vec<Note>) {
     for (name, text) in [("max-snapshots", MAX_SNAPSHOTS), ("v2-deprecation", V2_DEPRECATION)] {
-        if is_given(name) {
+        if is_given(name) && !(name == "v2-deprecation" && config.drops_v2_data()) {
             notes.push(Note::new(Level::Warn, text));
         }
     }
@@ -371,7 +371,7 @@ fn from_file(config: &mut Config, path: &str, notes: &mut Vec<Note>) -> Result<(
         Failure::Verify(format!("{doing} {path}: {}", go::os_text(&e)))
     })?;
     let given = yaml::read_given(&bytes, config, notes)?;
-    tell_of_deprecated(|flag| given.contains(flag), notes);
+    tell_of_deprecated(config, |flag| given.contains(flag), notes);
     let discovers = !config.discovery_srv.is_empty() || !config.discovery_endpoints.is_empty();
     if discovers && config.initial_cluster == super::table::DEFAULT_INITIAL_CLUSTER {
         config.initial_cluster.clear();

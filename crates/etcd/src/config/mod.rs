@@ -133,6 +133,11 @@ impl Config {
         }
     }
 
+    /// Whether `--v2-deprecation` allows discarding v2 data. Go etcd 3.6 discards it with `write-only-skip-check`.
+    pub fn drops_v2_data(&self) -> bool {
+        matches!(self.v2_deprecation.as_str(), "write-only-drop-data" | "write-only-skip-check")
+    }
+
     /// Whether a feature is on.
     pub fn enabled(&self, gate: Gate) -> bool {
         self.feature_gates.enabled(gate)

@@ -182,7 +182,7 @@ settings! {
         pre_vote: Bool, "pre-vote", "true", "pre-vote", "Ask for votes without a new term first, so that a returning member disturbs nobody.";
         auto_compaction_retention: Text, "auto-compaction-retention", "0", "auto-compaction-retention", "History kept by automatic compaction: hours, a duration, or revisions. 0: no automatic compaction.";
         auto_compaction_mode: Text, "auto-compaction-mode", "periodic", "auto-compaction-mode", "How to read --auto-compaction-retention: periodic (time) or revision (count).";
-        v2_deprecation: V2, "v2-deprecation", "write-only", "v2-deprecation", "Phase of v2's removal. Deprecated, gone in v3.8: the default holds whatever is given.";
+        v2_deprecation: V2, "v2-deprecation", "write-only", "v2-deprecation", "'write-only-drop-data' or 'write-only-skip-check' discards the v2 keys of etcd 3.5 and older, which otherwise prevent the start. Other values have no effect. Deprecated.";
     }
     Security {
         cert_file: Text, "cert-file", "", "client-transport-security.cert-file", "Certificate file for clients.";

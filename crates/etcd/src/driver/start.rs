@@ -290,6 +290,7 @@ fn choices(config: &Config) -> Choices {
         fast_lease_keep_alive: config.asked(Gate::FastLeaseKeepAlive),
         downgrade_check_ms: millis(config.downgrade_check_time),
         checkpoint_entries: u64::try_from(config.backend_batch_limit).ok().filter(|entries| *entries > 0),
+        drop_v2_data: config.drops_v2_data(),
         defragment_from: (megabytes > 0).then(|| megabytes.saturating_mul(1 << 20)),
         ..Choices::default()
     }

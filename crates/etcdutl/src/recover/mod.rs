@@ -94,6 +94,9 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let Some(best) = finding.best() else {
         return Err(Exit::error("none of the directories can be used: restore a snapshot (etcdutl snapshot restore)"));
     };
+    if let Some(data) = best.v2_data().ok().filter(|data| !data.is_empty()) {
+        tell(format!("Warning: {} holds {data}; v2 data is not copied to the new cluster", best.dir.display()));
+    }
     if call.given.text("data-dir").is_empty() {
         report::next(&finding);
         return Ok(());

@@ -8,7 +8,7 @@ use super::checkpoint::Checkpointing;
 use super::events::{self, BackendSize, hex, size_text};
 use super::{Config, Member, compaction, force, install, leases, membership, peers, roll, versions};
 use crate::autocompact::AutoCompactor;
-use crate::{Fatal, IdGenerator, Layout, LogTask, LogWriter};
+use crate::{Fatal, IdGenerator, Layout, LogTask, LogWriter, v2};
 use api::pb::etcdserverpb::Metadata;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata};
 use api::version::Version;
@@ -198,6 +198,10 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     // Both are locked and read before anything is changed: who is refused keeps what may be rescued.
     let mut store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
     let (opening, mut replay) = Opening::open(boot.disk.clone(), &layout.wal, &snapshot)?;
+    if v2::is_possible(store.cluster_version()) {
+        let found = v2::find(&boot.disk, layout, (snapshot.term, snapshot.index), &replay.entries);
+        v2::check(found, layout, boot.member.choices.drop_v2_data)?;
+    }
     let lacks_image = lacks_image(boot, layout, &snapshot, &store)?;
     let last = replay.entries.last().map_or(snapshot.index, |entry| entry.index);
     if boot.force_new_cluster.is_some() && store.consistent_index() > last {

@@ -107,6 +107,8 @@ pub struct Choices {
     pub checkpoint_entries: Option<u64>,
     /// The page store is defragmented before the member starts if that frees so many bytes.
     pub defragment_from: Option<u64>,
+    /// Discard v2 keys, users and roles instead of refusing a directory or a leader's snapshot that has any.
+    pub drop_v2_data: bool,
     /// Keys that a request deletes before peers and clients get their turn; no flag says so, but simulations take few.
     pub keys_at_once: usize,
 }
@@ -119,6 +121,7 @@ impl Default for Choices {
             downgrade_check_ms: 5000,
             checkpoint_entries: None,
             defragment_from: None,
+            drop_v2_data: false,
             // Some 20 ms.
             keys_at_once: 10_000,
         }

@@ -89,7 +89,10 @@ impl<T> Member<T> {
         let image = message.snapshot.as_ref().map(|snapshot| snapshot.metadata.index);
         let Some(index) = image.filter(|_| message.kind == MessageType::MsgSnap) else { return self.take(message) };
         if self.has_image(index) {
-            self.take(message);
+            let drop_v2_data = self.config.choices.drop_v2_data;
+            if message.snapshot.as_ref().is_some_and(|snapshot| crate::v2::admits(snapshot, drop_v2_data)) {
+                self.take(message);
+            }
             self.drop_unwanted_image(index);
         }
     }

@@ -339,6 +339,11 @@ impl<T> Member<T> {
             }
             false => {
                 failpoint::point!("beforeApplyOneEntryNormal");
+                let is_new = entry.index > self.store.consistent_index();
+                if is_new && !self.config.choices.drop_v2_data && store::V2Data::is_written_by(entry) {
+                    let hint = crate::v2::HINT;
+                    tracing::error!(index = entry.index, hint, "ignoring a v2 write that an older member accepted");
+                }
                 self.store.begin(entry, keys_max, |id| self.pending.contains(id))?
             }
         };
