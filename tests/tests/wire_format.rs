@@ -239,7 +239,7 @@ async fn transactions_nest_as_deeply_as_max_txn_ops_allows() {
     for url in [server.client_url(), proxy.url()] {
         let wire = Wire::connect(&url).await;
         wire.bytes(ask::PUT, PUT_WITH_WRONG_WIRE_TYPE, &[]).await.expect("the field is ignored");
-        wire.bytes(ask::TXN, nested_put(500), &[]).await.expect("within the raised limit");
+        wire.bytes(ask::TXN, nested_put(4998), &[]).await.expect("the most that Go can apply");
         let refused = wire.bytes(ask::TXN, nested_put(4999), &[]).await.expect_err("over the limit");
         assert!(refused.message().ends_with("exceeded maximum recursion depth"), "{refused}");
     }

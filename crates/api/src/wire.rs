@@ -1,4 +1,4 @@
-//! Protobuf decoding by Go's rules.
+//! Protobuf decoding by Go's rules, and encoding that stays fast for deeply nested transactions.
 //!
 //! A Go member keeps the fields of a request that it does not recognize and writes them to the raft log. Every member
 //! must then apply that entry, so oxetcd must decode every byte string that Go decodes, with the same result. prost is
@@ -19,11 +19,12 @@
 //! assert_eq!((&put.key[..], put.lease), (&b"k"[..], 0));
 //! ```
 
+mod encode;
 mod nested;
 mod normalize;
 mod schema;
-#[cfg(test)]
-mod tests;
+
+pub use encode::{encode, encode_entry};
 
 use crate::pb::etcdserverpb::InternalRaftRequest;
 use bytes::{Buf, Bytes};
@@ -112,3 +113,6 @@ fn decode_by<M: Message>(rules: Rules, input: impl Buf + AsRef<[u8]> + Clone) ->
     nested::merge(&mut message, &known_fields)?;
     Ok(message)
 }
+
+#[cfg(test)]
+mod tests;

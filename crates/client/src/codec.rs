@@ -4,8 +4,7 @@ use api::wire::{self, Message};
 use bytes::Buf as _;
 use std::marker::PhantomData;
 use tonic::Status;
-use tonic::codec::{BufferSettings, DecodeBuf, Decoder};
-use tonic_prost::ProstEncoder;
+use tonic::codec::{DecodeBuf, Decoder, EncodeBuf, Encoder};
 
 /// A tonic codec that encodes `E` and decodes `D`.
 ///
@@ -22,15 +21,26 @@ impl<E, D> Default for Codec<E, D> {
 impl<E: Message, D: Message> tonic::codec::Codec for Codec<E, D> {
     type Encode = E;
     type Decode = D;
-    type Encoder = ProstEncoder<E>;
+    type Encoder = Self;
     type Decoder = Self;
 
-    fn encoder(&mut self) -> Self::Encoder {
-        ProstEncoder::new(BufferSettings::default())
+    fn encoder(&mut self) -> Self {
+        Codec::default()
     }
 
     fn decoder(&mut self) -> Self {
         Codec::default()
+    }
+}
+
+impl<E: Message, D> Encoder for Codec<E, D> {
+    type Item = E;
+    type Error = Status;
+
+    fn encode(&mut self, message: E, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        buffer.reserve(message.encoded_len());
+        wire::encode(&message, buffer);
+        Ok(())
     }
 }
 

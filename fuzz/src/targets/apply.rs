@@ -17,6 +17,8 @@ use store::Store;
 pub const ENTRIES: Target = Target {
     name: "entries",
     covers: &[
+        "api/wire.rs::decode_entry",
+        "api/wire.rs::decode_stored",
         "store/entry.rs::request",
         "store/entry.rs::check_entry",
         "store/entry.rs::oldest_reader",

@@ -52,6 +52,8 @@ fn work((member, log): &mut Alive, now_ms: u64) -> Result<usize, String> {
 pub const REQUESTS: Target = Target {
     name: "requests",
     covers: &[
+        "api/wire.rs::decode",
+        "api/wire.rs::decode_by",
         "api/wire/normalize.rs::parse",
         "rpc/methods.rs::everywhere",
         "store/validate.rs::check_txn",

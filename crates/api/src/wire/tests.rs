@@ -123,3 +123,35 @@ fn deeply_nested_messages_survive_a_round_trip() {
     assert!(matches!(decoded.responses[0].response, Some(response_op::Response::ResponseTxn(_))));
     assert_eq!(decoded.encode_to_vec(), response);
 }
+
+#[test]
+fn nested_transactions_encode_as_with_prost() {
+    let put = field(2, &put_k().encode_to_vec());
+    let level = |inner: Vec<u8>| {
+        let nested = field(4, &inner);
+        [
+            field(1, b"\x1a\x01k"),
+            field(2, &put),
+            field(2, &nested),
+            field(2, b""),
+            field(3, &field(4, b"")),
+            field(3, &put),
+        ]
+        .concat()
+    };
+    let bytes = (0..60).fold(Vec::new(), |inner, _| level(inner));
+    let request: pb::TxnRequest = decode(&bytes[..]).unwrap();
+    let mut encoded = Vec::new();
+    encode(&request, &mut encoded);
+    assert_eq!(encoded, bytes);
+
+    let header = Some(pb::RequestHeader { id: 7, ..Default::default() });
+    let entry = pb::InternalRaftRequest { header, txn: Some(request), ..Default::default() };
+    assert_eq!(encode_entry(entry.clone()), entry.encode_to_vec());
+
+    let level = |inner: Vec<u8>| [field(1, b"\x18\x05"), b"\x10\x01".to_vec(), field(3, &field(4, &inner))].concat();
+    let bytes = (0..60).fold(field(3, &field(2, b"")), |inner, _| level(inner));
+    let mut encoded = Vec::new();
+    encode(&decode::<pb::TxnResponse>(&bytes[..]).unwrap(), &mut encoded);
+    assert_eq!(encoded, bytes);
+}

@@ -166,9 +166,6 @@ impl Kv {
     }
 
     pub async fn txn(&self, asked: Asked, mut request: pb::TxnRequest) -> Result<pb::TxnResponse, Status> {
-        if nesting(&request).saturating_mul(prost::Message::encoded_len(&request)) > TXN_ENCODING_COST_MAX {
-            return Err(Status::invalid_argument(api::Error::TooManyOps.to_string()));
-        }
         let mut ranges = Vec::new();
         collect_written(&request, &mut ranges);
         let written = Written::of(self, ranges);
@@ -233,19 +230,6 @@ impl Drop for Written<'_> {
     fn drop(&mut self) {
         self.invalidate();
     }
-}
-
-/// Maximum product of a transaction's size in bytes and its nesting, because encoding it again takes time in proportion
-/// to that product. Every request that the default `--max-txn-ops` and `--max-request-bytes` allow is below this limit.
-const TXN_ENCODING_COST_MAX: usize = 256 << 20;
-
-/// Returns the number of transactions on the longest path below `txn`.
-fn nesting(txn: &pb::TxnRequest) -> usize {
-    let below = txn.success.iter().chain(&txn.failure).filter_map(|op| match &op.request {
-        Some(pb::request_op::Request::RequestTxn(nested)) => Some(1 + nesting(nested)),
-        _ => None,
-    });
-    below.max().unwrap_or(0)
 }
 
 /// All that a transaction may write; and what it compares, for who compares knows better than we do (as in etcd).

@@ -4,7 +4,6 @@ use super::{Internal, Member, Output, Reading, Waiter, request_timeout_ms};
 use crate::{Request, Response, Who, access};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
-use prost::Message as _;
 use store::auth::Claim;
 use store::validate;
 
@@ -282,7 +281,7 @@ impl<T> Member<T> {
             ..pb::InternalRaftRequest::default()
         };
         fill(&mut request);
-        (id, request.encode_to_vec().into())
+        (id, api::wire::encode_entry(request).into())
     }
 
     /// Proposes, or holds a proposal that would be dropped now.
