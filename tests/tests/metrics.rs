@@ -204,19 +204,19 @@ fn what_was_done_is_counted() {
         ("etcd_debugging_lease_renewed_total", 1.0),
         ("etcd_server_health_success", 0.0),
         ("etcd_server_health_failures", 2.0),
-        ("etcd_server_apply_duration_seconds_count{version=\"v3\",op=\"Put\",success=\"true\"}", 1.0),
-        ("etcd_server_apply_duration_seconds_count{version=\"v3\",op=\"Put\",success=\"false\"}", 1.0),
-        ("grpc_server_started_total{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\"}", 2.0),
+        ("etcd_server_apply_duration_seconds_count{op=\"Put\",success=\"true\",version=\"v3\"}", 1.0),
+        ("etcd_server_apply_duration_seconds_count{op=\"Put\",success=\"false\",version=\"v3\"}", 1.0),
+        ("grpc_server_started_total{grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}", 2.0),
         (
-            "grpc_server_handled_total{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Put\",grpc_code=\"NotFound\"}",
+            "grpc_server_handled_total{grpc_code=\"NotFound\",grpc_method=\"Put\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}",
             1.0,
         ),
         (
-            "grpc_server_handling_seconds_count{grpc_type=\"unary\",grpc_service=\"etcdserverpb.KV\",grpc_method=\"Range\"}",
+            "grpc_server_handling_seconds_count{grpc_method=\"Range\",grpc_service=\"etcdserverpb.KV\",grpc_type=\"unary\"}",
             2.0,
         ),
         (
-            "grpc_server_msg_sent_total{grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Lease\",grpc_method=\"LeaseKeepAlive\"}",
+            "grpc_server_msg_sent_total{grpc_method=\"LeaseKeepAlive\",grpc_service=\"etcdserverpb.Lease\",grpc_type=\"bidi_stream\"}",
             1.0,
         ),
     ] {
@@ -262,7 +262,7 @@ async fn streams_that_fail_are_counted_and_so_are_notifications_of_progress() {
     for (api, path) in [("watch", ask::WATCH), ("lease-keepalive", ask::KEEP_ALIVE)] {
         let mut stream = wire.stream(path, bytes::Bytes::from_static(b"\xff"), &[]);
         stream.next::<pb::WatchResponse>().await.expect_err("it is no message");
-        let series = format!("etcd_network_server_stream_failures_total{{Type=\"receive\",API=\"{api}\"}}");
+        let series = format!("etcd_network_server_stream_failures_total{{API=\"{api}\",Type=\"receive\"}}");
         assert_eq!(counted(&series), Some(1.0), "{series}");
     }
     let watch = ask::create(ask::watch("k", ""));

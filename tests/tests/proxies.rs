@@ -320,7 +320,7 @@ async fn renewals_of_one_lease_are_one_while_the_first_is_on_its_way() {
         assert_eq!((kept.id, kept.ttl), (7, 600));
     }
     let counted = |address: &str, path: &str, name: &str| {
-        let kind = "grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Lease\",grpc_method=\"LeaseKeepAlive\"";
+        let kind = "grpc_method=\"LeaseKeepAlive\",grpc_service=\"etcdserverpb.Lease\",grpc_type=\"bidi_stream\"";
         figure(address, path, &format!("{name}{{{kind}}}"))
     };
     let asked = |name: &str| counted(&server.client_address(), "/metrics", name);
@@ -551,7 +551,7 @@ async fn members_that_come_are_found_where_the_proxy_looks_for_them() {
 /// clients that would take any list, and these get one without a majority, too.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_listed_by_a_majority_if_there_is_one() {
-    const ASKED: &str = "grpc_server_started_total{grpc_type=\"unary\",grpc_service=\"etcdserverpb.Cluster\",grpc_method=\"MemberList\"}";
+    const ASKED: &str = "grpc_server_started_total{grpc_method=\"MemberList\",grpc_service=\"etcdserverpb.Cluster\",grpc_type=\"unary\"}";
     let folder = TempDir::for_cluster("proxy-members");
     let mut seats = Seats::found(&vec![our_etcd(); 3], &folder.join("cluster"), &[]);
     let proxy = proxy(&seats.url(0), &["--advertise-client-url="]);

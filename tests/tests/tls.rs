@@ -717,7 +717,7 @@ fn an_authority_changes_under_load_without_a_failed_call_or_a_dropped_watch() {
     assert_eq!(says(&etcdctl, folder, &url, &lock().flags, "put last one"), "OK\n");
     watches.iter().for_each(|watch| assert_eq!(watch.value(), "one"));
     // None was dropped and made again, which etcdctl would not tell.
-    let streams = "grpc_server_started_total{grpc_type=\"bidi_stream\",grpc_service=\"etcdserverpb.Watch\",grpc_method=\"Watch\"}";
+    let streams = "grpc_server_started_total{grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}";
     assert!((figure(streams) - WATCHES as f64).abs() < 0.5, "{}", figure(streams));
     kept_out(&etcdctl, folder, &url, &shows(&pki.client), "get last");
 }
@@ -865,7 +865,7 @@ fn metrics_tell_when_certificates_end_and_whether_new_ones_are_of_use() {
     let figure = |name: &str| oxetcd_tests::scrape::value(&page(), name);
     for side in ["client", "peer"] {
         for file in [pki.server.cert.display().to_string(), pki.ca.file()] {
-            let days = figure(&format!("oxetcd_tls_certificate_expiry_days{{side=\"{side}\",file=\"{file}\"}}"));
+            let days = figure(&format!("oxetcd_tls_certificate_expiry_days{{file=\"{file}\",side=\"{side}\"}}"));
             assert!(days.is_some_and(|days| (363.0..=365.0).contains(&days)), "{side} {file}: {days:?}\n{}", page());
         }
     }

@@ -51,10 +51,14 @@ static SCRAPES_FAILED: Counter = Counter::new();
 pub(crate) struct Families(Vec<MetricFamily>);
 
 impl Families {
-    pub fn add(&mut self, name: &str, help: &str, kind: MetricType, metrics: Vec<Metric>) {
+    pub fn add(&mut self, name: &str, help: &str, kind: MetricType, mut metrics: Vec<Metric>) {
         // One without metrics is not shown, as in Go.
         if metrics.is_empty() {
             return;
+        }
+        // Go sorts labels by name, and scripts match whole series as text.
+        for metric in &mut metrics {
+            metric.mut_label().sort_unstable_by(|a, b| a.name().cmp(b.name()));
         }
         let mut family = MetricFamily::default();
         family.set_name(name.to_owned());
