@@ -144,6 +144,13 @@ impl Core {
         while [own, 0].contains(&self.member.leader()) && self.clock.now_ms() < now + self.hand_over_ms {
             self.step(outputs)?;
         }
+        // Proposals that followers sent during the transfer are now queued for the new leader, and more may be in transit.
+        // Stopping the transport would drop them, and their clients would wait for the request timeout. A tenth of the
+        // election timeout is one heartbeat interval by default, which etcd requires to cover a round trip.
+        let until = self.clock.now_ms() + self.hand_over_ms / 10;
+        while self.clock.now_ms() < until {
+            self.step(outputs)?;
+        }
         Ok(())
     }
 
