@@ -10,7 +10,13 @@ use std::time::Duration;
 
 /// What a client's HTTP/2 connection begins with.
 pub const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const GOAWAY: u8 = 7;
+
+// Frame types.
+pub const DATA: u8 = 0;
+pub const HEADERS: u8 = 1;
+pub const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+pub const GOAWAY: u8 = 7;
 
 /// One frame.
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
@@ -108,4 +114,113 @@ fn last_goaway(mut bytes: &[u8]) -> Option<(u32, String)> {
         bytes = rest;
     }
     last
+}
+
+/// A frame from the server.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Received {
+    /// The frame type, for example [`DATA`].
+    pub kind: u8,
+    pub flags: u8,
+    pub stream: u32,
+    pub payload: Vec<u8>,
+}
+
+/// How the server ended a call.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Outcome {
+    /// With at least one message.
+    Served,
+    /// With a status and no message.
+    Refused,
+    /// With RST_STREAM.
+    Reset,
+}
+
+/// Returns DATA frames that carry one gRPC message and, if `is_last`, end the stream.
+pub fn message_frames(stream: u32, is_compressed: bool, message: &[u8], is_last: bool) -> Vec<u8> {
+    let length = u32::try_from(message.len()).expect("a test's message is small");
+    let bytes = [&[u8::from(is_compressed)], &length.to_be_bytes()[..], message].concat();
+    let chunks = bytes.chunks(16 << 10);
+    let last = chunks.len() - 1;
+    chunks.enumerate().flat_map(|(n, chunk)| frame(DATA, u8::from(is_last && n == last), stream, chunk)).collect()
+}
+
+/// Returns a SETTINGS frame that sets the flow-control window of all streams to `bytes`.
+pub fn stream_window(bytes: u32) -> Vec<u8> {
+    frame(SETTINGS, 0, 0, &[&[0, 4], &bytes.to_be_bytes()[..]].concat())
+}
+
+/// An HTTP/2 connection on which the test sends and receives individual frames. It never acknowledges pings.
+#[derive(Debug)]
+pub struct RawConnection(TcpStream);
+
+impl RawConnection {
+    /// The largest flow-control window, in bytes.
+    pub const WINDOW_MAX: u32 = (1 << 31) - 1;
+
+    /// Connects with the largest flow-control windows and waits until the server has acknowledged the settings.
+    pub fn open(address: &str) -> RawConnection {
+        let stream = TcpStream::connect(address).expect("the server listens");
+        stream.set_read_timeout(Some(Duration::from_secs(120))).expect("a nonzero timeout is valid");
+        let mut connection = RawConnection(stream);
+        let increment = (Self::WINDOW_MAX - 65_535).to_be_bytes();
+        connection.send(&[&PREFACE[..], &stream_window(Self::WINDOW_MAX), &frame(8, 0, 0, &increment)].concat());
+        connection.until(|frame| frame.kind == SETTINGS && frame.flags == 1);
+        connection.send(&frame(SETTINGS, 1, 0, &[]));
+        connection
+    }
+
+    /// Sends `bytes`. Errors are ignored, because reading reveals why the server closed the connection.
+    pub fn send(&mut self, bytes: &[u8]) {
+        drop(self.0.write_all(bytes));
+    }
+
+    /// Returns the next frame, or `None` at the end of the connection.
+    pub fn receive(&mut self) -> Option<Received> {
+        let mut header = [0; 9];
+        self.0.read_exact(&mut header).ok()?;
+        let [l0, l1, l2, kind, flags, stream @ ..] = header;
+        let mut payload = vec![0; u32::from_be_bytes([0, l0, l1, l2]) as usize];
+        self.0.read_exact(&mut payload).ok()?;
+        Some(Received { kind, flags, stream: u32::from_be_bytes(stream), payload })
+    }
+
+    /// Returns the first frame for which `is_wanted` is true.
+    ///
+    /// # Panics
+    /// Panics if the connection ends first.
+    pub fn until(&mut self, mut is_wanted: impl FnMut(&Received) -> bool) -> Received {
+        let mut goaway = None;
+        while let Some(frame) = self.receive() {
+            if is_wanted(&frame) {
+                return frame;
+            }
+            if frame.kind == GOAWAY {
+                goaway = Some(String::from_utf8_lossy(&frame.payload).into_owned());
+            }
+        }
+        panic!("the connection ended; last GOAWAY: {goaway:?}")
+    }
+
+    /// Reads until `stream` ends, skipping the frames of other streams.
+    pub fn outcome(&mut self, stream: u32) -> Outcome {
+        let mut has_message = false;
+        let last = self.until(|frame| {
+            has_message |= frame.stream == stream && frame.kind == DATA;
+            frame.stream == stream && frame.ends_stream()
+        });
+        match (last.kind, has_message) {
+            (RST_STREAM, _) => Outcome::Reset,
+            (_, true) => Outcome::Served,
+            (_, false) => Outcome::Refused,
+        }
+    }
+}
+
+impl Received {
+    /// Returns whether this is the last frame of its stream.
+    pub fn ends_stream(&self) -> bool {
+        self.kind == RST_STREAM || matches!(self.kind, DATA | HEADERS) && self.flags & 1 != 0
+    }
 }

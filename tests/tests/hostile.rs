@@ -1,5 +1,10 @@
 //! What strangers send to the client port hurts nobody else: the member serves on, in bounded memory.
 
+#[path = "hostile/http2.rs"]
+mod http2;
+#[path = "hostile/memory.rs"]
+mod memory;
+
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use oxetcd_tests::frames::{call, fate, field, frame, greeting, ping};
@@ -200,7 +205,6 @@ async fn messages_that_never_end_hold_bounded_memory_and_not_for_ever() {
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let part = Bytes::from(message(0, 1_500_000, &vec![7; 1 << 20]));
     let mut hoarders = JoinSet::new();
-    // Few streams a connection: h2 ends one that has had a thousand reset.
     for path in [ask::PUT, ask::RANGE_STREAM].into_iter().cycle().take(HOARD_MIB / 8) {
         let tcp = tokio::net::TcpStream::connect(server.client_address()).await.expect("it listens");
         let (mut client, connection) = h2::client::handshake(tcp).await.expect("HTTP/2");

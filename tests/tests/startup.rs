@@ -320,6 +320,60 @@ async fn stop_with_a_stream() -> Duration {
     took
 }
 
+/// A client cannot know about the first GOAWAY while its request is in transit. Each such request must be served, or be
+/// excluded by the final GOAWAY so that the client can safely retry it. This client never acknowledges the server's ping.
+#[test]
+fn requests_between_the_two_goaways_of_a_shutdown_are_served() {
+    use oxetcd_tests::frames::{DATA, GOAWAY, RawConnection, call, message_frames};
+    use prost::Message as _;
+    let folder = TempDir::new("two-goaways");
+    let mut server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let mut connection = RawConnection::open(&server.client_address());
+    server.signal(rustix::process::Signal::TERM);
+    let first = connection.until(|frame| frame.kind == GOAWAY);
+    assert_eq!(first.payload, [0x7f, 0xff, 0xff, 0xff, 0, 0, 0, 0]);
+    let requests = [
+        (1, ask::PUT, ask::put("k", "v").encode_to_vec()),
+        (3, ask::TXN, ask::txn(vec![], vec![], vec![]).encode_to_vec()),
+        (5, ask::GRANT, ask::grant(7, 60).encode_to_vec()),
+        (7, ask::KEEP_ALIVE, pb::LeaseKeepAliveRequest { id: 7 }.encode_to_vec()),
+    ];
+    for (stream, path, request) in &requests {
+        connection.send(&[call(*stream, path, &[]), message_frames(*stream, false, request, true)].concat());
+    }
+    let frames: Vec<_> = std::iter::from_fn(|| connection.receive()).collect();
+    let served = |stream| frames.iter().any(|frame| frame.kind == DATA && frame.stream == stream);
+    let last = frames.iter().rfind(|frame| frame.kind == GOAWAY).and_then(|frame| frame.payload.first_chunk());
+    let last_stream = last.map_or(u32::MAX, |id| u32::from_be_bytes(*id));
+    for (stream, path, _) in requests {
+        assert_eq!(served(stream), stream <= last_stream, "{path}: {frames:?}");
+    }
+    assert!(last.is_some(), "no final GOAWAY: {frames:?}");
+    server.ended();
+}
+
+#[test]
+fn a_gateway_request_that_began_before_a_shutdown_is_served() {
+    use oxetcd_tests::frames::{GOAWAY, RawConnection};
+    use std::io::{Read as _, Write as _};
+    let folder = TempDir::new("gateway-shutdown");
+    let mut server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let body = r#"{"key":"aw==","value":"dg=="}"#;
+    let mut http = std::net::TcpStream::connect(server.client_address()).expect("the server listens");
+    let length = body.len();
+    write!(http, "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: {length}\r\n\r\n")
+        .expect("the head is sent");
+    http.read_exact(&mut [0; b"HTTP/1.1 100 Continue\r\n\r\n".len()]).expect("the server asks for the body");
+    let mut grpc = RawConnection::open(&server.client_address());
+    server.signal(rustix::process::Signal::TERM);
+    grpc.until(|frame| frame.kind == GOAWAY);
+    http.write_all(body.as_bytes()).expect("the body is sent");
+    let mut response = String::new();
+    http.read_to_string(&mut response).expect("a response");
+    assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
+    server.ended();
+}
+
 /// Flags and the word that our refusal holds; none: it runs.
 type Told = (&'static [&'static str], Option<&'static str>);
 

@@ -1,10 +1,12 @@
 //! Answers on the wire: messages with their prefix, one of them or a stream, then the trailers that tell how the call
 //! ended. Calls that are refused have only headers.
 
+use crate::budget::{Claim, guarded};
 use crate::courtesy::{Courtesy, PIECE};
-use crate::ends::{End, Open};
+use crate::ends::End;
 use crate::messages::PREFIX;
 use crate::metrics::calls::Counted;
+use crate::responses::Unsent;
 use bytes::{BufMut as _, Bytes};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
@@ -12,6 +14,7 @@ use http_body::{Frame, SizeHint};
 use prost::Message;
 use std::convert::Infallible;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use store::EncodedRange;
 use tokio_stream::Stream;
@@ -148,10 +151,10 @@ pub(crate) enum Body {
     Empty,
     /// Not gRPC's: nothing follows.
     Text(Bytes),
-    /// One message, prefix included, which [`Body::keep_open`] has split if it is long; `None` once it is sent and its trailers are
+    /// One message, prefix included, which [`Body::split_long`] has split if it is long; `None` once it is sent and its trailers are
     /// not.
     Message(Option<Bytes>),
-    /// One large message, prefix included, a frame each. Its call is open until the last one is taken: clients may be slow.
+    /// One large message, prefix included, a frame each.
     Pieces(Box<Pieces>),
     Stream(Box<dyn Flow>),
 }
@@ -162,8 +165,6 @@ pub(crate) struct Pieces {
     take: Box<dyn FnMut(usize) -> Bytes + Send>,
     /// Of all of them.
     bytes: usize,
-    /// Its call.
-    open: Option<Open>,
     courtesy: Option<Courtesy>,
 }
 
@@ -202,19 +203,29 @@ impl Body {
 
     fn in_pieces(take: impl FnMut(usize) -> Bytes + Send + 'static, bytes: usize) -> Body {
         let courtesy = (bytes > LONG).then(Courtesy::of_answer);
-        Body::Pieces(Box::new(Pieces { take: Box::new(take), bytes, open: None, courtesy }))
+        Body::Pieces(Box::new(Pieces { take: Box::new(take), bytes, courtesy }))
     }
 
-    /// Splits a long answer, and has its call last until the client has taken it.
-    pub fn keep_open(&mut self, open: &mut Option<Open>) {
+    /// Splits a long message into chunks.
+    pub fn split_long(&mut self) {
         if let Body::Message(Some(framed)) = self
             && framed.len() > PIECE
         {
             let (bytes, mut framed) = (framed.len(), std::mem::take(framed));
             *self = Body::in_pieces(move |bytes| framed.split_to(bytes.min(framed.len())), bytes);
         }
-        if let Body::Pieces(long) = self {
-            long.open = open.take();
+    }
+
+    /// Keeps `unsent` until h2 has written or dropped every byte of this unary response.
+    pub fn track(self, unsent: Unsent) -> Body {
+        match self {
+            Body::Message(Some(framed)) => Body::message(guarded(framed, unsent)),
+            Body::Pieces(long) => {
+                let (unsent, mut take) = (Arc::new(unsent), long.take);
+                let take = Box::new(move |bytes| guarded(take(bytes), unsent.clone()));
+                Body::Pieces(Box::new(Pieces { take, ..*long }))
+            }
+            other => other,
         }
     }
 
@@ -289,7 +300,8 @@ pub(crate) struct Terms {
     pub gzip: bool,
     /// What ends the stream if it does not end by itself.
     pub end: End,
-    pub open: Open,
+    /// The memory of the request, which the stream may keep until it ends.
+    pub claim: Claim,
     pub counted: Option<Counted>,
 }
 
@@ -309,9 +321,10 @@ pub(crate) struct Streamed<S, T> {
     courtesy: Courtesy,
     /// Whether an answer is on its way.
     soon: fn(&S) -> bool,
+    has_responded: bool,
     gzip: bool,
     end: End,
-    _open: Open,
+    _claim: Claim,
     counted: Option<Counted>,
 }
 
@@ -352,7 +365,7 @@ where
 {
     /// A body of messages that are encoded in their own way.
     pub fn appending(messages: S, append: Append<T>, soon: fn(&S) -> bool, terms: Terms) -> Body {
-        let Terms { gzip, end, open, counted } = terms;
+        let Terms { gzip, end, claim, counted } = terms;
         let phase = Phase::Flowing(messages);
         Body::Stream(Box::new(Streamed {
             phase,
@@ -363,9 +376,10 @@ where
             sending: Bytes::new(),
             courtesy: Courtesy::of_stream(),
             soon,
+            has_responded: false,
             gzip,
             end,
-            _open: open,
+            _claim: claim,
             counted,
         }))
     }
@@ -380,10 +394,11 @@ where
             return Ok(());
         }
         if !self.data.is_empty() {
+            self.has_responded = true;
             return Ok(());
         }
         let soon = (self.soon)(messages);
-        match self.end.poll_unless_answered(soon, cx) {
+        match self.end.poll_stream(soon || !self.has_responded, cx) {
             Poll::Ready(why) => self.phase = Phase::Ended(why),
             Poll::Pending => return Err(Waits { soon }),
         }

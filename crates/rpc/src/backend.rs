@@ -14,8 +14,9 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// Who calls, as far as the transport knows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
-    /// Metadata `token`, else `authorization`, without a leading `Bearer `.
-    pub token: Option<String>,
+    /// Metadata `token`, else `authorization`, without a leading `Bearer `. It is shared because it can be
+    /// megabytes long and accompanies every message of a stream.
+    pub token: Option<Arc<str>>,
     /// The common name of the certificate that the client showed, verified, where certificates stand for users
     /// (`--client-cert-auth`). Not of calls that come through the gateway: those show the gateway's own.
     pub common_name: Option<String>,
@@ -30,6 +31,13 @@ impl Caller {
     /// Returns a caller that has already been authenticated as `who`.
     pub(crate) fn authenticated(who: Who) -> Caller {
         Caller { principal: Some(who), ..Caller::default() }
+    }
+}
+
+impl Caller {
+    /// Returns the length of the token in bytes.
+    pub(crate) fn token_len(&self) -> usize {
+        self.token.as_deref().map_or(0, str::len)
     }
 }
 

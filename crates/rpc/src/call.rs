@@ -7,16 +7,17 @@
 //!    └─ end of the requests ─► a stream's response            End may cut in anywhere
 //! ```
 //!
-//! An answer that overtook the end of its requests would reset their stream; h2 counts such resets, and past a thousand
-//! takes the client for an attacker and ends the connection.
+//! A response that overtook the end of its request would make h2 reset the stream, which some clients report as an error.
 
 use crate::answers::{Body, Terms, answered, ended, refused};
 use crate::backend::{Answer, Caller, Member};
 use crate::dispatch::Port;
-use crate::ends::{End, Open};
+use crate::ends::End;
+use crate::footprint::decoded_footprint;
 use crate::messages::{Messages, Unread};
 use crate::methods::{Kind, Method, Work};
 use crate::metrics::{self, calls::Counted};
+use crate::responses::{Turns, Unsent};
 use crate::services::status;
 use crate::slow::{self, Remembered};
 use api::wire::DecodeError;
@@ -53,9 +54,9 @@ pub(crate) struct Working<M: Member> {
     /// The response's.
     pub content_type: HeaderValue,
     pub gzip: bool,
-    /// Both are `None` once a stream's response has them.
+    /// `None` once a stream's response has taken it.
     pub end: Option<End>,
-    pub open: Option<Open>,
+    pub turns: Turns,
     pub counted: Option<Counted>,
     /// For the log, should it take long.
     pub told: Remembered,
@@ -71,7 +72,10 @@ pub(crate) enum Step {
         /// The request of a call that has a stream for an answer: the end of the requests is still to come.
         first: Option<Bytes>,
     },
-    Asked(Answer),
+    /// Waiting for the member. A read keeps its caller, because it may have to be repeated.
+    Asked(Answer, Option<Caller>),
+    /// A read whose result was discarded is waiting for its turn, see [`crate::responses`].
+    Repeating(Pin<Box<dyn Future<Output = Result<Body, Status>> + Send>>),
     Served(Work),
     /// Answered, but the client has not ended its side.
     Ending(Option<Result<Body, Status>>),
@@ -113,7 +117,7 @@ impl<M: Member> Future for Call<M> {
             State::Working(call) => {
                 let mut outcome = ready!(call.poll(cx));
                 if let Ok(body) = &mut outcome {
-                    body.keep_open(&mut call.open);
+                    body.split_long();
                 }
                 call.count(&outcome);
                 let content_type = call.content_type.clone();
@@ -181,17 +185,25 @@ impl<M: Member> Working<M> {
                     // grpc-go's word for nothing, where it reads the one request of a unary call.
                     |message| message.ok_or_else(|| Status::unknown("EOF")),
                 ),
-                Step::Asked(answer) => {
+                Step::Asked(answer, reader) => {
+                    self.messages.discard_available(cx);
                     let answer = ready!(Pin::new(answer).poll(cx)).unwrap_or(Err(api::Error::Stopped));
+                    let reader = reader.take();
                     self.told.answer(&answer);
                     if answer.as_ref().err().is_some_and(|why| self.asked.is_some_and(|kind| is_turned_away(kind, why)))
                     {
                         self.asked = None;
                     }
-                    self.step = Step::Ending(Some(self.encode(answer)));
+                    self.step = self.respond(answer, reader);
+                    continue;
+                }
+                Step::Repeating(read) => {
+                    self.messages.discard_available(cx);
+                    self.step = Step::Ending(Some(ready!(read.as_mut().poll(cx))));
                     continue;
                 }
                 Step::Served(work) => {
+                    self.messages.discard_available(cx);
                     let answer = ready!(work.as_mut().poll(cx)).map(Body::message);
                     self.step = Step::Ending(Some(answer));
                     continue;
@@ -214,8 +226,9 @@ impl<M: Member> Working<M> {
         let services = &self.port.services;
         let caller = match &mut self.step {
             Step::Reading { caller, .. } => std::mem::take(caller),
-            Step::Asked(_) | Step::Served(_) | Step::Ending(_) => Caller::default(),
+            Step::Asked(..) | Step::Repeating(_) | Step::Served(_) | Step::Ending(_) => Caller::default(),
         };
+        self.messages.hold(message.len() + decoded_footprint(self.method.name, &message) + caller.token_len())?;
         self.told.request(&message);
         if let Some(counted) = &self.counted {
             counted.note(|| format!("recv: {}", slow::content(&counted.method(), &message)));
@@ -224,16 +237,16 @@ impl<M: Member> Working<M> {
             Kind::Asked(asked) => {
                 let request = (asked.decode)(message).map_err(|e| malformed(&e))?;
                 self.asked = kind_of(&request);
-                Step::Asked(services.0.call(caller, request))
+                let reader = matches!(self.asked, Some(Kinds::Range | Kinds::ReadonlyTxn)).then(|| caller.clone());
+                Step::Asked(services.0.call(caller, request), reader)
             }
             Kind::Served(serve) => {
                 Step::Served(serve(services, caller, message, self.gzip).map_err(|e| malformed(&e))?)
             }
             Kind::Many(open) => {
-                let terms = self.end.take().zip(self.open.take());
-                let counted = self.counted.take();
-                let terms = terms.map(|(end, open)| Terms { gzip: self.gzip, end, open, counted });
-                let terms = terms.expect("a stream begins once");
+                let end = self.end.take().expect("a stream begins once");
+                let (claim, counted) = (self.messages.take_claim(), self.counted.take());
+                let terms = Terms { gzip: self.gzip, end, claim, counted };
                 return open(services, caller, message, terms).map(Some).map_err(|e| crate::streams::malformed(&e));
             }
             Kind::Both(_) => return Err(Status::internal("a stream of requests has no first one")),
@@ -241,12 +254,54 @@ impl<M: Member> Working<M> {
         Ok(None)
     }
 
-    fn encode(&self, answer: Result<server::Response, api::Error>) -> Result<Body, Status> {
-        let response = answer.map_err(|e| status(&e))?;
-        match &self.method.kind {
-            Kind::Asked(asked) => (asked.encode)(response, self.gzip),
-            _ => Err(crate::services::unexpected(&response)),
+    /// Encodes the member's response. `reader` is the caller of a read, which is repeated later if memory is short.
+    fn respond(&self, answer: Result<server::Response, api::Error>, reader: Option<Caller>) -> Step {
+        let body = match encode(self.method, answer, self.gzip) {
+            Ok(body) if Unsent::counts(body.message_bytes() as usize) => body,
+            small => return Step::Ending(Some(small)),
+        };
+        let bytes = body.message_bytes() as usize;
+        let (Some(caller), Kind::Asked(asked)) = (reader, &self.method.kind) else {
+            return Step::Ending(Some(Ok(body.track(Unsent::new(bytes, None)))));
+        };
+        if let Some(unsent) = self.turns.try_admit(bytes) {
+            return Step::Ending(Some(Ok(body.track(unsent))));
         }
+        let (services, method, gzip) = (self.port.services.clone(), self.method, self.gzip);
+        let (turns, message, decode) = (self.turns.clone(), self.told.encoded_request(), asked.decode);
+        Step::Repeating(Box::pin(async move {
+            let turn = turns.wait().await;
+            let request = decode(message).map_err(|e| malformed(&e))?;
+            let answer = services.0.call(caller, request).await.unwrap_or(Err(api::Error::Stopped));
+            let body = encode(method, answer, gzip)?;
+            let unsent = Unsent::new(body.message_bytes() as usize, Some(turn));
+            Ok(body.track(unsent))
+        }))
+    }
+}
+
+impl<M: Member> Drop for Working<M> {
+    /// A request stays in the member's queues when its call is canceled or times out, so it stays in the budget too.
+    fn drop(&mut self) {
+        let claim = self.messages.take_claim();
+        if !claim.is_exempt()
+            && let Step::Asked(answer, _) = std::mem::replace(&mut self.step, Step::Ending(None))
+            && let Ok(runtime) = tokio::runtime::Handle::try_current()
+        {
+            runtime.spawn(async move { drop((answer.await, claim)) });
+        }
+    }
+}
+
+fn encode<M: Member>(
+    method: &Method<M>,
+    answer: Result<server::Response, api::Error>,
+    gzip: bool,
+) -> Result<Body, Status> {
+    let response = answer.map_err(|e| status(&e))?;
+    match &method.kind {
+        Kind::Asked(asked) => (asked.encode)(response, gzip),
+        _ => Err(crate::services::unexpected(&response)),
     }
 }
 

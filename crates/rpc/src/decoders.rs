@@ -107,8 +107,25 @@ pub fn debug_pages(query: &str) -> bool {
 /// The HTTP/2 frames that begin in these bytes, and whether another could begin behind them.
 pub fn frames(bytes: &[u8], piece: usize) -> (usize, bool) {
     let (mut scanner, mut seen) = (frames::Scanner::default(), 0);
-    bytes.chunks(piece.max(1)).for_each(|piece| scanner.feed(piece, |_| seen += 1));
+    bytes.chunks(piece.max(1)).for_each(|piece| scanner.feed(piece, |_, _| seen += 1));
     (seen, scanner.between_frames())
+}
+
+/// Returns what h2 receives when the client's frames arrive in chunks of `chunk` bytes, or `None` if they end the connection.
+pub fn filtered_frames(bytes: &[u8], chunk: usize) -> Option<Vec<u8>> {
+    let (mut inbound, mut out) = (crate::inbound::Inbound::default(), Vec::new());
+    for input in bytes.chunks(chunk.max(1)) {
+        let mut rest = Vec::new();
+        let unchanged = inbound.filter(input, &mut rest, |_, _| {}).ok()?;
+        out.extend_from_slice(&input[..unchanged]);
+        out.append(&mut rest);
+    }
+    Some(out)
+}
+
+/// Returns the estimated memory of an encoded Txn once it is decoded, in bytes.
+pub fn txn_footprint(message: &[u8]) -> usize {
+    crate::footprint::decoded_footprint("Txn", message)
 }
 
 /// `grpc-timeout`.

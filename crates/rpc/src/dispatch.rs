@@ -2,14 +2,16 @@
 
 use crate::answers::{Body, Terms, answered, refused};
 use crate::backend::{Caller, Member};
+use crate::budget::Claim;
 use crate::call::{Call, Step, Working};
 use crate::debug;
-use crate::ends::{End, Open, WeakOpen, late_status};
+use crate::ends::{End, late_status};
 use crate::gateway::Requests;
 use crate::messages::Messages;
 use crate::methods::{Kind, Method, Service};
 use crate::metrics::calls::{self, Counted};
 use crate::plain::{Offer, Web, plain};
+use crate::responses::Turns;
 use crate::secure::Socket;
 use crate::serve::Limits;
 use crate::services::{Services, status};
@@ -36,8 +38,6 @@ pub(crate) struct Port<M> {
     pub limits: Limits,
     pub web: Arc<Web>,
     pub stop: watch::Receiver<bool>,
-    /// Weak: an idle connection is not an open call.
-    pub open: WeakOpen,
 }
 
 /// Who is at the other end of a connection, as far as TLS knows.
@@ -50,6 +50,8 @@ pub(crate) struct Visitor {
     pub remote: Option<Arc<SocketAddr>>,
     /// … and where it came to.
     pub local: Option<SocketAddr>,
+    /// The queue of this connection's large reads.
+    pub turns: Turns,
 }
 
 impl Visitor {
@@ -101,16 +103,13 @@ pub(crate) fn grpc<M: Member, B>(
     request: Request<B>,
     requests: impl FnOnce(B) -> Requests,
 ) -> Call<M> {
-    let Some(open) = port.open.upgrade() else {
-        return Call::answered(refused(StatusCode::OK, GRPC, &status(&api::Error::Stopped)));
-    };
     let fields = Fields::of(request.headers());
     let content_type = match grpc_content_type(fields.content_type) {
         Ok(content_type) => content_type,
         Err(why) => return Call::answered(refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, GRPC, &why)),
     };
     match admit(port, visitor, &request, &fields) {
-        Ok(call) => begin(port, open, content_type, call, requests(request.into_body())),
+        Ok(call) => begin(port, visitor, content_type, call, requests(request.into_body())),
         Err((code, why)) => Call::answered(refused(code, content_type, &why)),
     }
 }
@@ -120,7 +119,6 @@ struct Admitted<M: Member> {
     method: &'static Method<M>,
     counted: Option<Counted>,
     caller: Caller,
-    remote: Option<Arc<SocketAddr>>,
     /// `grpc-timeout`, from now on.
     limit: Option<Duration>,
     /// As grpc-go: a response is compressed exactly when its request says that it may be, whatever the client accepts.
@@ -162,25 +160,18 @@ fn admit<M: Member, B>(
     }
     let (gzip, wants_leader) = (fields.gzip(), fields.wants_leader());
     let caller = Caller { common_name: fields.common_name(visitor), ..fields.caller() };
-    Ok(Admitted { method, counted, caller, remote: visitor.remote.clone(), limit: checked?, gzip, wants_leader })
+    Ok(Admitted { method, counted, caller, limit: checked?, gzip, wants_leader })
 }
 
 fn begin<M: Member>(
     port: &Arc<Port<M>>,
-    open: Open,
+    visitor: &Visitor,
     content_type: HeaderValue,
     call: Admitted<M>,
     body: Requests,
 ) -> Call<M> {
-    let Admitted { method, mut counted, caller, remote, limit, gzip, wants_leader } = call;
+    let Admitted { method, counted, caller, limit, gzip, wants_leader } = call;
     let stop = method.endless.then(|| port.stop.clone());
-    if stop.as_ref().is_some_and(|stop| *stop.borrow()) {
-        let why = status(&api::Error::Stopped);
-        if let Some(counted) = &mut counted {
-            counted.fail(&why);
-        }
-        return Call::answered(refused(StatusCode::OK, content_type, &why));
-    }
     let leader = (method.endless && wants_leader && method.kind.is_stream())
         .then(|| (port.services.0.leader_known(), port.limits.leaderless()));
     let end = End::new(limit, stop, leader);
@@ -188,13 +179,13 @@ fn begin<M: Member>(
     let meter = counted.as_ref().map(Counted::meter);
     let messages = Messages::new(body, port.limits.max_message(), gzip).counted_by(meter);
     if let Kind::Both(stream) = &method.kind {
-        let body = stream(&port.services, caller, messages, Terms { gzip, end, open, counted });
+        let body = stream(&port.services, caller, messages, Terms { gzip, end, claim: Claim::default(), counted });
         return Call::opened(answered(content_type, gzip, body));
     }
     let step = Step::Reading { caller, first: None };
-    let (port, end, open) = (port.clone(), Some(end), Some(open));
-    let told = Remembered::of(remote);
-    Call::working(Working { port, method, content_type, gzip, end, open, counted, told, asked: None, messages, step })
+    let (port, end, turns) = (port.clone(), Some(end), visitor.turns.clone());
+    let told = Remembered::of(visitor.remote.clone());
+    Call::working(Working { port, method, content_type, gzip, end, turns, counted, told, asked: None, messages, step })
 }
 
 /// The request's fields that mean something here; of one that comes several times, the first.
@@ -261,14 +252,18 @@ impl Fields<'_> {
 
     fn caller(&self) -> Caller {
         // What is no text is no token of anybody's either.
-        let token = self.token.or(self.authorization).map(|v| bare_token(text(v).unwrap_or_default()));
+        let token = self.token.or(self.authorization).map(|v| strip_bearer(text(v).unwrap_or_default()).into());
         Caller { token, ..Caller::default() }
     }
 }
 
 /// A token without the word that may stand before it.
 pub fn bare_token(text: &str) -> String {
-    text.strip_prefix("Bearer ").unwrap_or(text).to_owned()
+    strip_bearer(text).to_owned()
+}
+
+fn strip_bearer(text: &str) -> &str {
+    text.strip_prefix("Bearer ").unwrap_or(text)
 }
 
 fn text(value: &HeaderValue) -> Option<&str> {

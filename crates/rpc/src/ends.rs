@@ -1,22 +1,21 @@
-//! What ends calls from outside: the stop of the member, the loss of its leader, the call's deadline.
+//! Conditions that end a call from outside: its deadline, the shutdown of the member, and the loss of the leader.
 
 use crate::services::status;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
-use tokio::time::Sleep;
+use tokio::sync::watch;
+use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
-/// Held while a call is open; the server's stop waits for the last of them.
-pub(crate) type Open = mpsc::Sender<()>;
-/// What connections hold between calls.
-pub(crate) type WeakOpen = mpsc::WeakSender<()>;
+/// How long after the start of a shutdown an open-ended call may still take to send a response that it owes. This lets an
+/// uncontended Lock or a keepalive finish, without making the shutdown wait for a contended Lock.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
 /// Whether a leader is known, and how long a stream goes on while none is.
 pub(crate) type Leader = (watch::Receiver<bool>, Duration);
 
-/// Why a call has to end, once it has.
+/// Decides when a call must end, and with which status.
 pub(crate) struct End {
     late: Option<Pin<Box<Sleep>>>,
     outside: Outside,
@@ -24,48 +23,50 @@ pub(crate) struct End {
 
 enum Outside {
     Nothing,
-    /// Not listened to yet: short calls never have to.
+    /// Not subscribed to the shutdown yet. Calls that finish without waiting never subscribe.
     Stop(watch::Receiver<bool>),
-    Heard(Pin<Box<dyn Future<Output = Status> + Send>>),
+    Waiting(Pin<Box<dyn Future<Output = api::Error> + Send>>),
+    /// The shutdown has begun, and the timer runs for [`SHUTDOWN_GRACE`].
+    Stopping(Pin<Box<Sleep>>),
 }
 
 impl End {
-    /// After `limit`; with `stop`, for calls that may last as long as the client likes; without a leader.
+    /// Ends a call after `limit`. Open-ended calls also pass `stop`, and `leader` if they require a leader.
     pub fn new(limit: Option<Duration>, stop: Option<watch::Receiver<bool>>, leader: Option<Leader>) -> End {
-        let late = limit.map(|limit| Box::pin(tokio::time::sleep(limit)));
+        let late = limit.map(|limit| Box::pin(sleep(limit)));
         let outside = match (stop, leader) {
             (None, _) => Outside::Nothing,
             (Some(stop), None) => Outside::Stop(stop),
-            (Some(stop), leader) => Outside::Heard(Box::pin(must_end(stop, leader))),
+            (Some(stop), leader) => Outside::Waiting(Box::pin(must_end(stop, leader))),
         };
         End { late, outside }
     }
 
-    /// Whether the call has to end. One whose answer is on its way is not told of the member's stop: the answer comes.
-    pub fn poll_unless_answered(&mut self, answered: bool, cx: &mut Context<'_>) -> Poll<Status> {
-        match &self.outside {
-            Outside::Stop(_) if answered => self.poll_late(cx),
-            _ => self.poll(cx),
-        }
-    }
-
-    fn poll_late(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
-        match &mut self.late {
-            Some(late) => late.as_mut().poll(cx).map(|()| late_status()),
-            None => Poll::Pending,
-        }
-    }
-
+    /// Completes when a call that has not responded yet must end.
     pub fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
-        if let Poll::Ready(why) = self.poll_late(cx) {
-            return Poll::Ready(why);
+        self.poll_stream(true, cx)
+    }
+
+    /// Completes when a stream must end. A shutdown ends it at once unless it owes its client a response.
+    pub fn poll_stream(&mut self, owes_response: bool, cx: &mut Context<'_>) -> Poll<Status> {
+        if self.late.as_mut().is_some_and(|late| late.as_mut().poll(cx).is_ready()) {
+            return Poll::Ready(late_status());
         }
-        if let Outside::Stop(stop) = &self.outside {
-            self.outside = Outside::Heard(Box::pin(must_end(stop.clone(), None)));
-        }
-        match &mut self.outside {
-            Outside::Heard(end) => end.as_mut().poll(cx),
-            Outside::Nothing | Outside::Stop(_) => Poll::Pending,
+        loop {
+            self.outside = match &mut self.outside {
+                Outside::Nothing => return Poll::Pending,
+                Outside::Stop(stop) => Outside::Waiting(Box::pin(must_end(stop.clone(), None))),
+                Outside::Waiting(end) => match ready!(end.as_mut().poll(cx)) {
+                    api::Error::Stopped => Outside::Stopping(Box::pin(sleep(SHUTDOWN_GRACE))),
+                    error => return Poll::Ready(status(&error)),
+                },
+                Outside::Stopping(grace) => {
+                    if owes_response {
+                        ready!(grace.as_mut().poll(cx));
+                    }
+                    return Poll::Ready(status(&api::Error::Stopped));
+                }
+            };
         }
     }
 }
@@ -77,22 +78,22 @@ pub(crate) fn late_status() -> Status {
 
 /// Waits until the member stops, or a call that wants a leader has had none for as long as given with it (etcd
 /// `monitorLeader`).
-async fn must_end(mut stop: watch::Receiver<bool>, leader: Option<Leader>) -> Status {
+async fn must_end(mut stop: watch::Receiver<bool>, leader: Option<Leader>) -> api::Error {
     // A sender that is gone stops everything, too.
     let stopped = async { drop(stop.wait_for(|stop| *stop).await) };
-    let Some((known, patience)) = leader else {
+    let Some((known, timeout)) = leader else {
         stopped.await;
-        return status(&api::Error::Stopped);
+        return api::Error::Stopped;
     };
     tokio::select! {
-        () = stopped => status(&api::Error::Stopped),
-        () = no_leader_for(known, patience) => status(&api::Error::NoLeader),
+        () = stopped => api::Error::Stopped,
+        () = no_leader_for(known, timeout) => api::Error::NoLeader,
     }
 }
 
-async fn no_leader_for(mut known: watch::Receiver<bool>, patience: Duration) {
+async fn no_leader_for(mut known: watch::Receiver<bool>, timeout: Duration) {
     while known.wait_for(|known| !*known).await.is_ok() {
-        if tokio::time::timeout(patience, known.wait_for(|known| *known)).await.is_err() {
+        if tokio::time::timeout(timeout, known.wait_for(|known| *known)).await.is_err() {
             return;
         }
     }

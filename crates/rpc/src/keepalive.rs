@@ -4,6 +4,7 @@
 
 use crate::answers::{Body, Streamed, Terms};
 use crate::backend::{Answer, Caller, Member};
+use crate::budget::{Account, Charge};
 use crate::messages::{Messages, Unread};
 use crate::services::{Services, status, unexpected};
 use crate::streams::{count_failure, malformed, unreadable};
@@ -17,8 +18,20 @@ use tokio::sync::mpsc;
 use tokio_stream::Stream;
 use tonic::Status;
 
-/// Keepalives of a stream that may be on their way; then it is not read.
-const ON_THEIR_WAY_MAX: usize = 1024;
+/// Maximum number of a stream's keepalives in each of its two queues. The stream is not read while they are full.
+const QUEUE_MAX: usize = 1024;
+/// Bytes of a queued keepalive: its response channel and its slot in the queue.
+const QUEUED_COST: usize = size_of::<Result<Response, api::Error>>() + 256;
+/// Each keepalive's token is verified separately. A token of this many bytes halves the queues, which bounds the work
+/// that is wasted before a stream with a huge invalid token gets its error.
+const TOKEN_UNIT: usize = 16 << 10;
+
+/// A keepalive that the member has been asked for. The first two of a stream are not charged.
+type Queued = (Answer, Option<Charge>);
+
+fn queue_limit(caller: &Caller) -> usize {
+    QUEUE_MAX.div_ceil(1 + caller.token_len() / TOKEN_UNIT)
+}
 
 /// One answer a request, in order. Requests that come together are asked together: all leases of a client share a
 /// stream, and must not wait for one another.
@@ -26,7 +39,7 @@ struct KeepAlive<M> {
     services: Services<M>,
     caller: Caller,
     requests: Requests,
-    asked: VecDeque<Answer>,
+    asked: VecDeque<Queued>,
     /// What was wrong with a request: told after the answers to those before it.
     failed: Option<Status>,
 }
@@ -38,7 +51,7 @@ enum Requests {
     /// One has.
     Second(Messages),
     /// A task reads them, and asks.
-    Asked(mpsc::Receiver<Result<Answer, Status>>),
+    Asked(mpsc::Receiver<Result<Queued, Status>>),
     Ended,
 }
 
@@ -70,16 +83,28 @@ async fn read_on<M: Member>(
     services: Services<M>,
     caller: Caller,
     mut requests: Messages,
-    asked: mpsc::Sender<Result<Answer, Status>>,
+    asked: mpsc::Sender<Result<Queued, Status>>,
 ) {
+    let account = Account::default();
     loop {
-        let Ok(room) = asked.reserve().await else { return };
+        // When memory is short, slow down instead of failing, because the client would lose its leases.
+        let charge = account.charge(QUEUED_COST).ok();
+        let slots = if charge.is_some() { 1 } else { asked.max_capacity() };
+        let reserved = tokio::select! {
+            biased;
+            reserved = asked.reserve_many(slots) => reserved,
+            why = requests.stalled() => {
+                drop(requests);
+                return drop(asked.send(Err(why)).await);
+            }
+        };
+        let Some(room) = reserved.ok().and_then(|mut permits| permits.next()) else { return };
         let message = tokio::select! {
             message = requests.message() => message,
             () = asked.closed() => return,
         };
         match ask(&services, &caller, message) {
-            Ok(Some(answer)) => room.send(Ok(answer)),
+            Ok(Some(answer)) => room.send(Ok((answer, charge))),
             Ok(None) => return,
             Err(why) => return room.send(Err(why)),
         }
@@ -89,11 +114,11 @@ async fn read_on<M: Member>(
 impl<M: Member> KeepAlive<M> {
     /// Asks what has come.
     fn ask(&mut self, cx: &mut Context<'_>) {
-        while self.asked.len() < ON_THEIR_WAY_MAX {
+        while self.asked.len() < queue_limit(&self.caller).max(2) {
             let asked = match &mut self.requests {
                 Requests::First(requests) | Requests::Second(requests) => {
                     let Poll::Ready(message) = requests.poll_message(cx) else { return };
-                    ask(&self.services, &self.caller, message)
+                    ask(&self.services, &self.caller, message).map(|answer| answer.map(|answer| (answer, None)))
                 }
                 Requests::Asked(asked) => {
                     let Poll::Ready(asked) = asked.poll_recv(cx) else { return };
@@ -115,7 +140,7 @@ impl<M: Member> KeepAlive<M> {
     }
 
     fn hand_over(&self, requests: Messages) -> Requests {
-        let (out, asked) = mpsc::channel(ON_THEIR_WAY_MAX);
+        let (out, asked) = mpsc::channel(queue_limit(&self.caller));
         tokio::spawn(read_on(self.services.clone(), self.caller.clone(), requests, out));
         Requests::Asked(asked)
     }
@@ -127,7 +152,7 @@ impl<M: Member> Stream for KeepAlive<M> {
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
         this.ask(cx);
-        let Some(first) = this.asked.front_mut() else {
+        let Some((first, _)) = this.asked.front_mut() else {
             return match (&this.requests, this.failed.take()) {
                 (Requests::Ended, failed) => Poll::Ready(failed.map(Err)),
                 _ => Poll::Pending,

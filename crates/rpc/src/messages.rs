@@ -11,6 +11,7 @@
 use crate::budget::{Claim, SMALL};
 use crate::gateway::Requests;
 use crate::metrics::calls::Meter;
+use crate::serve::STREAM_WINDOW;
 use bytes::Bytes;
 use http_body::Body;
 use std::error::Error;
@@ -58,6 +59,19 @@ impl<B> Messages<B> {
     pub fn counted_by(self, meter: Option<Meter>) -> Messages<B> {
         Messages { meter, ..self }
     }
+
+    /// Counts `bytes` for the last message, in place of its encoded size, until the next message is requested.
+    ///
+    /// # Errors
+    /// As [`Claim::hold`].
+    pub fn hold(&mut self, bytes: usize) -> Result<(), Status> {
+        self.claim.hold(bytes + self.held.bytes().len())
+    }
+
+    /// Takes over the claim of the last message.
+    pub fn take_claim(&mut self) -> Claim {
+        std::mem::take(&mut self.claim)
+    }
 }
 
 impl<B> Messages<B>
@@ -87,7 +101,7 @@ where
             };
             let data = match frame {
                 Some(Ok(frame)) => frame.into_data().ok(),
-                Some(Err(e)) => return Poll::Ready(Err(Unread::Refused(Status::from_error(e.into())))),
+                Some(Err(e)) => return Poll::Ready(Err(Unread::Refused(body_error(e.into())))),
                 None => None,
             };
             match data {
@@ -109,6 +123,34 @@ where
             }
         }
         Poll::Ready(())
+    }
+
+    /// Discards what the client has sent after its only request, so that it does not pile up in h2.
+    pub fn discard_available(&mut self, cx: &mut Context<'_>) {
+        while !self.body.is_end_stream() && matches!(Pin::new(&mut self.body).poll_frame(cx), Poll::Ready(Some(Ok(_))))
+        {
+        }
+    }
+
+    /// Accounts for a stream while the caller cannot take more messages. Completes only if the stream must fail.
+    ///
+    /// h2 buffers up to a window of input for a stream that is not read, and does not report how much. A stream that is
+    /// more than [`SMALL`] bytes behind is therefore charged for the whole window.
+    pub async fn stalled(&mut self) -> Status {
+        std::future::poll_fn(|cx| {
+            while self.held.bytes().len() <= SMALL {
+                match Pin::new(&mut self.body).poll_frame(cx) {
+                    Poll::Ready(Some(Ok(frame))) => self.held.add(frame.into_data().unwrap_or_default()),
+                    Poll::Ready(Some(Err(e))) => return Poll::Ready(body_error(e.into())),
+                    Poll::Ready(None) | Poll::Pending => break,
+                }
+            }
+            match self.hold(if self.held.bytes().len() > SMALL { STREAM_WINDOW as usize } else { 0 }) {
+                Ok(()) => self.claim.poll_overdue(cx),
+                Err(why) => Poll::Ready(why),
+            }
+        })
+        .await
     }
 
     pub async fn message(&mut self) -> Result<Option<Bytes>, Unread> {
@@ -136,6 +178,14 @@ where
         }
         let message = self.held.take(PREFIX + length).slice(PREFIX..);
         if flag == 0 { Ok(Some(message)) } else { crate::gzip::inflate(&message, self.limit).map(Some) }
+    }
+}
+
+/// Converts an error of a request body. As in grpc-go, a call is canceled when its stream is reset or its connection ends.
+fn body_error(error: Box<dyn Error + Send + Sync>) -> Status {
+    match error.is::<hyper::Error>() {
+        true => Status::cancelled("context canceled"),
+        false => Status::from_error(error),
     }
 }
 

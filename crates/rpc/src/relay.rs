@@ -1,26 +1,33 @@
 //! Connections whose requests somebody else answers: TLS, limits and the policing of pings are those of a member's doors.
 //! A proxy serves so.
 
-use crate::pings::Policed;
+use crate::footprint::decoded_footprint;
+use crate::messages::{Messages, PREFIX};
+use crate::policed::Policed;
 use crate::secure::{Secured, Socket};
 use crate::serve::{Connection, Limits, Stream, builder};
+use bytes::Bytes;
 use http::{Request, Response};
-use http_body::Body;
+use http_body::{Body, Frame};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
+use parking_lot::Mutex;
 use std::convert::Infallible;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
+use tonic::Status;
 
 /// Answers a proxy's requests.
 pub trait Relay: Clone + Send + Sync + 'static {
     /// What answers are made of.
-    type Body: Body<Data = bytes::Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static;
+    type Body: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static;
 
     /// Answers one request; `is_encrypted`: its connection speaks TLS.
     fn answer(&self, request: Request<Incoming>, is_encrypted: bool) -> Answering<Self::Body>;
@@ -28,6 +35,64 @@ pub trait Relay: Clone + Send + Sync + 'static {
 
 /// An answer in the making.
 pub type Answering<B> = Pin<Box<dyn Future<Output = Response<B>> + Send>>;
+
+/// A gRPC request body that yields whole, uncompressed messages and counts them against the memory budget for requests.
+///
+/// A message is counted until the next one is read or all clones of the body are dropped.
+#[derive(Clone)]
+pub struct Metered(Arc<Mutex<MeteredState>>);
+
+struct MeteredState {
+    messages: Messages<tonic::body::Body>,
+    /// The last segment of the request's path.
+    method: String,
+    is_unary: bool,
+    is_finished: bool,
+    /// A message whose prefix has been yielded.
+    pending: Option<Bytes>,
+}
+
+impl Metered {
+    /// Wraps the body of `request`. A message may have `limit` bytes. A unary body ends after its first message.
+    pub fn wrap(request: Request<tonic::body::Body>, limit: usize, is_unary: bool) -> Request<Metered> {
+        let gzip = request.headers().get("grpc-encoding").is_some_and(|value| value == "gzip");
+        let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
+        request.map(|body| {
+            let messages = Messages::new(body, limit, gzip);
+            Metered(Arc::new(Mutex::new(MeteredState {
+                messages,
+                method,
+                is_unary,
+                is_finished: false,
+                pending: None,
+            })))
+        })
+    }
+}
+
+impl Body for Metered {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let state = &mut *self.0.lock();
+        if let Some(message) = state.pending.take() {
+            return Poll::Ready(Some(Ok(Frame::data(message))));
+        }
+        if state.is_finished {
+            return state.messages.poll_end(cx).map(|()| None);
+        }
+        let Some(message) = ready!(state.messages.poll_message(cx)).map_err(crate::streams::unreadable)? else {
+            return Poll::Ready(None);
+        };
+        // The proxy's decoder and its client each copy the message.
+        state.messages.hold(3 * message.len() + 2 * decoded_footprint(&state.method, &message))?;
+        let mut prefix = vec![0; PREFIX];
+        prefix[1..].copy_from_slice(&(message.len() as u32).to_be_bytes());
+        (state.pending, state.is_finished) = (Some(message), state.is_unary);
+        Poll::Ready(Some(Ok(Frame::data(prefix.into()))))
+    }
+}
 
 /// Serves `connections` for ever.
 pub async fn relay(mut connections: mpsc::UnboundedReceiver<Connection>, limits: Limits, relay: impl Relay) {
@@ -60,19 +125,25 @@ impl<R: Relay> Server<R> {
         security: Arc<crate::Security>,
         slot: tokio::sync::OwnedSemaphorePermit,
     ) {
+        let remote = stream.remote();
         match security.take(stream, &self.pace).await {
-            Some(Secured::Plain(stream)) => self.talk(stream, false, slot).await,
-            Some(Secured::Tls(stream, _)) => self.talk(stream, true, slot).await,
+            Some(Secured::Plain(stream)) => self.talk(stream, false, remote, slot).await,
+            Some(Secured::Tls(stream, _)) => self.talk(stream, true, remote, slot).await,
             None => {}
         }
     }
 
-    async fn talk<S>(self, stream: S, is_encrypted: bool, slot: tokio::sync::OwnedSemaphorePermit)
-    where
+    async fn talk<S>(
+        self,
+        stream: S,
+        is_encrypted: bool,
+        remote: Option<SocketAddr>,
+        slot: tokio::sync::OwnedSemaphorePermit,
+    ) where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let (stream, cork) = tls::cork(stream);
-        let stream = Policed::new(stream, self.limits.client_pings(), Arc::default()).holding(slot);
+        let stream = Policed::new(stream, Some(self.limits.client_pings()), remote).holding(slot);
         let relay = self.relay;
         let service = service_fn(move |request| {
             let answer = relay.answer(request, is_encrypted);

@@ -2,7 +2,7 @@
 //! client has in mind. It happens on the thread that will serve the connection.
 
 use crate::dispatch::Visitor;
-use crate::pings::SILENCE_MAX;
+use crate::policed::SILENCE_MAX;
 use rustix::net::RecvFlags;
 use std::io;
 use std::sync::Arc;
@@ -139,6 +139,6 @@ impl Guard {
             verdict.map_err(|error| Rejected::of(stream, error))?;
         }
         let common_name = names.filter(|_| self.names_users).map(|names| names.common_name);
-        Ok(Visitor { is_encrypted: true, common_name, remote: remote.map(Arc::new), local: None })
+        Ok(Visitor { is_encrypted: true, common_name, remote: remote.map(Arc::new), ..Visitor::default() })
     }
 }

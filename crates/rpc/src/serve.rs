@@ -2,8 +2,9 @@
 
 use crate::backend::Member;
 use crate::dispatch::{Door, Port, Visitor};
-use crate::pings::Policed;
+use crate::hpack::HEADER_LIST_MAX;
 use crate::plain::{Offer, Web};
+use crate::policed::{HTTP1_HEAD_MAX, Policed};
 use crate::secure::{Secured, Security, Socket};
 use crate::services::Services;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -11,7 +12,6 @@ use hyper_util::server::conn::auto;
 use hyper_util::server::graceful::{GracefulShutdown, Watcher};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
@@ -21,15 +21,15 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 const OVERHEAD: usize = 512 * 1024;
 /// How long open calls may take once a stop was asked for.
 const STOP_TIMEOUT: Duration = Duration::from_secs(7);
-/// … and when answers are on their way no longer: nothing was written for so long.
-const QUIET: Duration = Duration::from_millis(300);
-/// HTTP/2 windows, bytes: a stream's and a connection's.
-const STREAM_WINDOW: u32 = 1 << 20;
-const CONNECTION_WINDOW: u32 = 16 << 20;
+/// HTTP/2 flow-control window of a stream, in bytes.
+pub(crate) const STREAM_WINDOW: u32 = 1 << 20;
+/// HTTP/2 flow-control window of a connection, in bytes. h2 closes a connection that has more than one small DATA frame
+/// buffered per 512 bytes of this window. This size allows a full stream window of keepalives or watch requests.
+const CONNECTION_WINDOW: u32 = 64 << 20;
 /// Bytes of a stream's answer that wait for the socket. A thread's other calls wait while they are written.
 const SEND_BUFFER: usize = 128 << 10;
-/// Header bytes a request may have (grpc-go's default).
-const HEADERS_MAX: u32 = 16 << 20;
+/// Maximum number of fields in an HTTP/1 request head. hyper allocates this many slots for each request.
+const HTTP1_FIELDS_MAX: usize = 1000;
 /// What grpc-go takes where etcd gives it no policy: between a client's pings, before a server's, and for its answer.
 const PING_MIN_TIME: Duration = Duration::from_secs(5 * 60);
 const PING_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
@@ -186,6 +186,7 @@ pub async fn accept(
 pub(crate) fn builder(limits: &Limits) -> auto::Builder<TokioExecutor> {
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(Duration::from_secs(300));
+    builder.http1().max_buf_size(HTTP1_HEAD_MAX).max_headers(HTTP1_FIELDS_MAX);
     let streams = if limits.max_concurrent_streams == 0 { u32::MAX } else { limits.max_concurrent_streams };
     let mut http2 = builder.http2();
     http2
@@ -194,15 +195,21 @@ pub(crate) fn builder(limits: &Limits) -> auto::Builder<TokioExecutor> {
         .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_concurrent_streams(streams)
-        .max_header_list_size(HEADERS_MAX)
-        .max_pending_accept_reset_streams(1024)
+        .max_header_list_size(HEADER_LIST_MAX as u32)
+        // Go does not limit resets, and a client that cancels many calls causes many. `Policed` bounds their memory.
+        .max_pending_accept_reset_streams(usize::MAX)
+        .max_local_error_reset_streams(None)
         .max_send_buf_size(SEND_BUFFER);
     let (interval, timeout) = limits.server_pings();
     http2.keep_alive_interval(interval).keep_alive_timeout(timeout);
     builder
 }
 
-/// Serves `connections` until `stop` is true; then lets open calls end for a while and closes what is left.
+/// Serves `connections` until `stop` is true, then shuts them down gracefully.
+///
+/// As in grpc-go, an HTTP/2 connection first gets a GOAWAY that asks the client to open no more streams, and then one that
+/// names the last stream to be served. Requests that arrive in between are served normally. Connections that are still
+/// open after 7 s are closed.
 pub async fn serve<M: Member>(
     mut connections: mpsc::UnboundedReceiver<Connection>,
     member: Arc<M>,
@@ -217,11 +224,9 @@ pub async fn serve<M: Member>(
         crate::debug::remember();
     }
     let graceful = GracefulShutdown::new();
-    let (open, mut calls) = mpsc::channel::<()>(1);
-    let written = Arc::new(AtomicU64::new(0));
-    let port = Port { services: Services(member), limits, web, stop: stop.clone(), open: open.downgrade() };
+    let port = Port { services: Services(member), limits, web, stop: stop.clone() };
     let (builders, pace) = (Arc::new(Builders::new(&limits)), tls::Pace::default());
-    let server = Server { written: written.clone(), builders, port: Arc::new(port), pace };
+    let server = Server { builders, port: Arc::new(port), pace };
     loop {
         let connection = tokio::select! {
             connection = connections.recv() => connection,
@@ -238,18 +243,8 @@ pub async fn serve<M: Member>(
         }
     }
     drop(connections);
-    drop(open);
-    let answered = async {
-        // Nobody sends: the channel ends with the last open call.
-        calls.recv().await;
-        let mut before = u64::MAX;
-        while std::mem::replace(&mut before, written.load(Ordering::Relaxed)) != before {
-            tokio::time::sleep(QUIET).await;
-        }
-    };
     tokio::select! {
         () = graceful.shutdown() => {}
-        () = answered => {}
         () = tokio::time::sleep(STOP_TIMEOUT) => tracing::warn!("closing client connections whose calls did not end in time"),
     }
 }
@@ -264,11 +259,10 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let (_running, stop) = watch::channel(false);
-    let (open, _calls) = mpsc::channel::<()>(1);
     let web = Arc::default();
-    let port = Port { services: Services(member), limits, web, stop, open: open.downgrade() };
+    let port = Port { services: Services(member), limits, web, stop };
     let (stream, cork) = tls::cork(stream);
-    let stream = Policed::new(stream, limits.client_pings(), Arc::default());
+    let stream = Policed::new(stream, Some(limits.client_pings()), None);
     let door = Door { port: Arc::new(port), offer: Offer::All, visitor: Visitor::default() };
     let builder = builder(&limits);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), door);
@@ -279,20 +273,13 @@ where
 struct Server<M> {
     builders: Arc<Builders>,
     port: Arc<Port<M>>,
-    /// Bytes to clients.
-    written: Arc<AtomicU64>,
     /// Of handshakes.
     pace: tls::Pace,
 }
 
 impl<M> Clone for Server<M> {
     fn clone(&self) -> Server<M> {
-        Server {
-            builders: self.builders.clone(),
-            port: self.port.clone(),
-            written: self.written.clone(),
-            pace: self.pace.clone(),
-        }
+        Server { builders: self.builders.clone(), port: self.port.clone(), pace: self.pace.clone() }
     }
 }
 
@@ -356,14 +343,10 @@ impl<M: Member> Server<M> {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let min_time = self.port.limits.client_pings();
+        // Go etcd serves TLS connections with net/http, which does not limit pings.
+        let min_time = (!visitor.is_encrypted).then(|| self.port.limits.client_pings());
         let (stream, cork) = tls::cork(stream);
-        let stream = match visitor.is_encrypted {
-            // Go's etcd serves these by another stack, which polices nobody.
-            true => Policed::at_leisure(stream, self.written),
-            false => Policed::new(stream, min_time, self.written),
-        }
-        .holding(slot);
+        let stream = Policed::new(stream, min_time, visitor.remote.as_deref().copied()).holding(slot);
         let builder = self.builders.of(offer, visitor.is_encrypted);
         let door = Door { port: self.port, offer, visitor };
         let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), door);

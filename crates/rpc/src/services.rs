@@ -53,9 +53,9 @@ impl<M: Member> Services<M> {
     pub fn watch(&self, caller: Caller, requests: Messages, terms: Terms) -> Body {
         let stream = self.0.watch(caller);
         let (failed, failure) = oneshot::channel();
-        // A task of its own: requests are taken also while the client does not read the responses.
-        tokio::spawn(forward(requests, stream.requests, failed));
         let watching = Watching::new(stream.responses, stream.taken, failure);
+        // A task of its own: requests are taken also while the client does not read the responses.
+        tokio::spawn(forward(requests, stream.requests, failed, watching.ledger()));
         Streamed::appending(watching, crate::streams::Responses::append, |_| false, terms)
     }
 }

@@ -63,6 +63,11 @@ impl Remembered {
         self.request = message.clone();
     }
 
+    /// Returns the encoded request.
+    pub fn encoded_request(&self) -> Bytes {
+        self.request.clone()
+    }
+
     pub fn answer(&mut self, answer: &Result<Response, api::Error>) {
         self.answered = match answer {
             Ok(Response::Range(r)) => Answered(r.count),

@@ -5,6 +5,7 @@ use crate::backend::Told;
 use crate::courtesy::PIECE;
 use crate::messages::{Messages, PREFIX, Unread};
 use crate::services::status;
+use crate::watch_ledger::WatchLedger;
 use api::pb::etcdserverpb as pb;
 use api::wire::DecodeError;
 use bytes::Bytes;
@@ -25,6 +26,7 @@ pub(crate) struct Watching {
     burst: Option<Parts>,
     /// Why the client's side ended; a sender that is gone is a client that only half-closed.
     failed: Option<oneshot::Receiver<Status>>,
+    ledger: WatchLedger,
     ended: bool,
 }
 
@@ -119,7 +121,12 @@ fn field(room: &mut [u8], encode: impl FnOnce(&mut &mut [u8])) -> &[u8] {
 
 impl Watching {
     pub fn new(told: mpsc::Receiver<Told>, taken: Arc<AtomicUsize>, failed: oneshot::Receiver<Status>) -> Watching {
-        Watching { told, taken, burst: None, failed: Some(failed), ended: false }
+        Watching { told, taken, burst: None, failed: Some(failed), ledger: WatchLedger::default(), ended: false }
+    }
+
+    /// Returns the ledger to pass to [`forward`].
+    pub fn ledger(&self) -> WatchLedger {
+        self.ledger.clone()
     }
 
     /// The next of a burst that has begun, as many as go out together.
@@ -153,8 +160,15 @@ impl Stream for Watching {
                 let count = parts.watch_ids().len();
                 break (Responses::Parts(parts), count);
             }
-            match std::task::ready!(this.told.poll_recv(cx)) {
-                Some(Told::Response(response)) => break (Responses::One(response), 1),
+            let Poll::Ready(told) = this.told.poll_recv(cx) else {
+                this.ledger.on_outbox_empty();
+                return Poll::Pending;
+            };
+            match told {
+                Some(Told::Response(response)) => {
+                    this.ledger.on_response(&response);
+                    break (Responses::One(response), 1);
+                }
                 Some(Told::Burst(burst)) => this.burst = Some(Parts { burst, told: 0 }),
                 Some(Told::Revoked(why)) => {
                     this.ended = true;
@@ -180,8 +194,9 @@ pub(crate) async fn forward(
     mut incoming: Messages,
     requests: mpsc::Sender<pb::WatchRequest>,
     failed: oneshot::Sender<Status>,
+    ledger: WatchLedger,
 ) {
-    loop {
+    let why = loop {
         let message = tokio::select! {
             message = incoming.message() => message.map_err(unreadable),
             () = requests.closed() => return,
@@ -193,20 +208,23 @@ pub(crate) async fn forward(
                 .transpose()
                 .map_err(|e| malformed(&e))
         });
-        match request {
-            Ok(Some(request)) => {
-                if requests.send(request).await.is_err() {
-                    return;
-                }
-            }
+        let request = match request {
+            Ok(Some(request)) => request,
             Ok(None) => return,
-            Err(why) => {
-                count_failure("watch", &why);
-                // Nobody listens where the client is gone.
-                return drop(failed.send(why));
-            }
+            Err(why) => break why,
+        };
+        if let Err(why) = ledger.on_request(&request) {
+            break why;
         }
-    }
+        tokio::select! {
+            biased;
+            sent = requests.send(request) => if sent.is_err() { return },
+            why = incoming.stalled() => break why,
+        }
+    };
+    count_failure("watch", &why);
+    // The receiver is gone if the client is.
+    drop(failed.send(why));
 }
 
 /// A stream's request could not be had, which counts unless its client called it off.

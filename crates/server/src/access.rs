@@ -29,7 +29,7 @@ pub struct Client {
     /// Whose they are, if they are good.
     pub user: Result<User, Error>,
     /// What other members are shown on the client's behalf.
-    pub token: Option<String>,
+    pub token: Option<Arc<str>>,
 }
 
 /// Whose credentials they are.

@@ -193,6 +193,10 @@ fn grpc_messages(input: &[u8]) -> bool {
         }
     }
     assert_eq!(decoders::frames(body, piece), decoders::frames(body, usize::MAX));
+    assert_eq!(decoders::filtered_frames(body, piece), decoders::filtered_frames(body, usize::MAX));
+    if let Ok(txn) = pb::TxnRequest::decode(body) {
+        assert!(decoders::txn_footprint(body) >= size_of_val(&txn.success[..]) + size_of_val(&txn.compare[..]));
+    }
     if let Some(plain) = named(decoders::inflate(body, MESSAGE_BYTES_MAX)) {
         assert!(plain.len() <= MESSAGE_BYTES_MAX);
     }
@@ -346,6 +350,12 @@ pub const GRPC_CONNECTION: Target = Target {
         "rpc/slow.rs::figures",
         "rpc/slow.rs::shown",
         "rpc/gateway/websocket.rs::upgrade",
+        "rpc/hpack.rs::decode_field",
+        "rpc/hpack.rs::decode_integer",
+        "rpc/hpack.rs::split_off",
+        "rpc/hpack/huffman.rs::decode",
+        "rpc/footprint.rs::decoded_footprint",
+        "rpc/footprint.rs::scan_txn",
     ],
     corpus: connection_corpus,
     mend: Some(|input| mend_frames(input)),

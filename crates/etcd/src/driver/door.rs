@@ -53,28 +53,31 @@ impl Door {
     }
 
     /// Lets somebody in. What rests on this member's own state waits until it has caught up after its start.
-    fn admit(&self, caller: Caller, ticket: Ticket, request: Request) {
+    fn admit(&self, caller: Caller, mut ticket: Ticket, request: Request) {
         if self.shared.caught_up.load(Ordering::Acquire) || !rests_on_own_state(&request) {
             return self.identify(caller, ticket, request);
         }
-        let door = self.clone();
+        let this = self.clone();
         tokio::spawn(async move {
-            match door.shared.catch_up().await {
-                true => door.identify(caller, ticket, request),
+            let Some(caught_up) = ticket.unless_abandoned(this.shared.catch_up()).await else { return };
+            match caught_up {
+                true => this.identify(caller, ticket, request),
                 false => ticket.answer(Err(api::Error::Timeout)),
             }
         });
     }
 
     /// Finds out who calls, which may take until this member knows the token, and then lets him in.
-    fn identify(&self, caller: Caller, ticket: Ticket, request: Request) {
+    fn identify(&self, caller: Caller, mut ticket: Ticket, request: Request) {
         match self.shared.auth.judge(&caller, &self.shared.applied.load()) {
             Judged::Known(who) => self.take(ticket, who, request),
             Judged::Early => {
-                let door = self.clone();
+                let this = self.clone();
                 tokio::spawn(async move {
-                    let who = door.shared.auth.judge_patiently(&caller, || door.shared.applied.load_full()).await;
-                    door.take(ticket, who, request);
+                    let who = this.shared.auth.judge_patiently(&caller, || this.shared.applied.load_full());
+                    if let Some(who) = ticket.unless_abandoned(who).await {
+                        this.take(ticket, who, request);
+                    }
                 });
             }
         }

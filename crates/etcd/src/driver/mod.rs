@@ -101,6 +101,16 @@ impl Ticket {
         }
     }
 
+    /// Runs `wait`, or returns `None` as soon as the client has abandoned its unary call. A request that waits outside of a
+    /// bounded queue must use this, because a client can send and cancel any number of them.
+    pub async fn unless_abandoned<T>(&mut self, wait: impl Future<Output = T>) -> Option<T> {
+        let Ticket::Unary { out, .. } = self else { return Some(wait.await) };
+        tokio::select! {
+            result = wait => Some(result),
+            () = out.closed() => None,
+        }
+    }
+
     /// A ticket whose outcome goes to `then`.
     pub fn then(then: impl FnOnce(Outcome) + Send + 'static) -> Ticket {
         Ticket::Then(Then(Box::new(then)))

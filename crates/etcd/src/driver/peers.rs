@@ -313,7 +313,7 @@ impl Local for Door {
 
     /// For a client of another member, with the credentials that he showed there.
     fn promote(&self, id: u64, token: Option<String>) -> Awaited<Result<Vec<MemberInfo>, api::Error>> {
-        let caller = Caller { token: token.as_deref().map(rpc::bare_token), ..Caller::default() };
+        let caller = Caller { token: token.as_deref().map(|token| rpc::bare_token(token).into()), ..Caller::default() };
         let who = self.shared.auth.judge_now(&caller, &self.shared.applied.load());
         self.ask_as(who, Request::MemberPromote(pb::MemberPromoteRequest { id }), |outcome| match outcome? {
             Response::MemberPromote(r) => Ok(infos(r.members)),

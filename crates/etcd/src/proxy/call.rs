@@ -4,6 +4,7 @@ use api::wire::Message;
 use client::Client;
 use client::Codec;
 use http::{HeaderMap, Request, Response};
+use rpc::Metered;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio_stream::Stream;
@@ -102,6 +103,9 @@ where
     F: FnOnce(Q) -> A + Send,
     A: Future<Output = Result<R, Status>> + Send + 'static,
 {
+    let request = Metered::wrap(request, REQUEST_MAX, true);
+    // tonic drops the body once it has decoded the request, but the request counts until the response is ready.
+    let _counted = request.body().clone();
     grpc::<Q, R>(request.headers()).unary(Unary(Some(answer)), request).await
 }
 
@@ -133,5 +137,6 @@ where
     F: FnOnce(Streaming<Q>) -> S + Send,
     S: Stream<Item = Result<R, Status>> + Send + 'static,
 {
+    let request = Metered::wrap(request, REQUEST_MAX, false);
     grpc::<Q, R>(request.headers()).streaming(Streams(Some(answer)), request).await
 }

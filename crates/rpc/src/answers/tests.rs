@@ -11,7 +11,7 @@ const MESSAGE: HealthCheckResponse = HealthCheckResponse { status: 300 };
 const GOLDEN: &[u8] = b"\0\0\0\0\x03\x08\xac\x02";
 
 fn terms(gzip: bool, end: End) -> Terms {
-    Terms { gzip, end, open: mpsc::channel(1).0, counted: None }
+    Terms { gzip, end, claim: Claim::default(), counted: None }
 }
 
 fn never() -> End {
@@ -137,7 +137,7 @@ async fn pauses(mut body: Body) -> usize {
 async fn long_answers_and_large_messages_of_streams_wait_for_their_turns() {
     let unary = |pieces| {
         let mut body = Body::message(vec![7; pieces * PIECE].into());
-        body.keep_open(&mut None);
+        body.split_long();
         body
     };
     let pieces = LONG / PIECE;

@@ -132,9 +132,6 @@ struct Server {
     client: SendRequest<Bytes>,
     stop: watch::Sender<bool>,
     port: Arc<Port<Fake>>,
-    /// What a stop waits for.
-    calls: mpsc::Receiver<()>,
-    open: Option<Open>,
 }
 
 /// What a client sees of a call.
@@ -154,7 +151,6 @@ impl Server {
     async fn with(client: &h2::client::Builder) -> Server {
         let (ours, theirs) = tokio::io::duplex(1 << 16);
         let (stop, stopped) = watch::channel(false);
-        let (open, calls) = mpsc::channel(1);
         let limits = Limits {
             max_request_bytes: 1000,
             max_concurrent_streams: 100,
@@ -165,13 +161,13 @@ impl Server {
             election_timeout: Duration::from_secs(1),
         };
         let services = Services(Arc::new(Fake { leader: watch::channel(true).0, renewed: Arc::default() }));
-        let port = Arc::new(Port { services, limits, web: Arc::default(), stop: stopped, open: open.downgrade() });
+        let port = Arc::new(Port { services, limits, web: Arc::default(), stop: stopped });
         let builder = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         let door = Door { port: port.clone(), offer: Offer::All, visitor: Visitor::default() };
         tokio::spawn(builder.serve_connection(TokioIo::new(ours), door));
         let (client, connection) = client.handshake(theirs).await.unwrap();
         tokio::spawn(connection);
-        Server { client, stop, port, calls, open: Some(open) }
+        Server { client, stop, port }
     }
 
     /// Sends a request and, unless `more` is to follow, its end.
@@ -403,9 +399,9 @@ async fn a_deadline_ends_calls_of_every_kind_and_none_begins_after_it() {
     assert_eq!(begin.elapsed().as_millis(), 300);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_stop_ends_endless_calls_and_waits_for_the_others() {
-    let mut server = Server::start().await;
+    let server = Server::start().await;
     let (watching, mut requests) = server.send(WATCH, &[], &[0; 5], true).await;
     let (put, _put) = server.send("/etcdserverpb.KV/Put", &[], &[0; 5], true).await;
     let (health, _health) = server.send("/grpc.health.v1.Health/Watch", &[], &[0; 5], false).await;
@@ -413,15 +409,22 @@ async fn a_stop_ends_endless_calls_and_waits_for_the_others() {
     assert_eq!(body.data().await.unwrap().unwrap(), framed(&pb::WatchResponse { watch_id: 7, ..Default::default() }));
     // Half-closing does not end it.
     requests.send_data(Bytes::new(), true).unwrap();
-    server.open = None;
     server.stop.send_replace(true);
     assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "14");
     assert_eq!(seen(health).await.code, "14");
-    assert!(server.calls.try_recv().is_err_and(|e| e == mpsc::error::TryRecvError::Empty), "a put is open");
-    drop((put, _put));
-    assert_eq!(server.calls.recv().await, None);
-    let late = server.ask(RANGE, &[], &key(1)).await;
-    assert_eq!((late.code.as_str(), late.text.as_str()), ("14", "etcdserver: server stopped"));
+    assert!(tokio::time::timeout(Duration::from_secs(60), put).await.is_err(), "a put stays open");
+    assert_eq!(server.ask(RANGE, &[], &key(1)).await.code, "0");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stream_opened_during_a_stop_gets_its_first_response() {
+    let server = Server::start().await;
+    server.stop.send_replace(true);
+    let (response, mut stream) = server.send(KEEP_ALIVE, &[], b"", true).await;
+    tokio::time::sleep(Duration::from_millis(100)).await;
+    stream.send_data(lease(3).into(), false).unwrap();
+    let seen = seen(response).await;
+    assert_eq!((seen.data, seen.code.as_str()), (prolonged(3), "14"));
 }
 
 #[tokio::test]

@@ -22,6 +22,7 @@ pub(crate) use websocket::{is_upgrade, upgrade};
 
 use crate::answers::Body;
 use crate::backend::Member;
+use crate::budget::{claimed, guarded};
 use crate::dispatch::{self, Port, Visitor};
 use crate::methods::Kind;
 use bytes::Bytes;
@@ -116,9 +117,8 @@ fn overridden(asked: &Asked) -> Option<Method> {
 /// The request of a call that has one; an empty body is an empty message.
 async fn first(values: &mut Values, kind: MessageDescriptor) -> Result<Bytes, Status> {
     let value = values.next().await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
-    let message = decoded(kind, value).await;
-    // From here on the call counts it.
-    values.release();
+    // The conversion continues on another thread if the client cancels, so the claim goes with the value.
+    let message = decoded(kind, guarded(value, values.release())).await;
     message.map_err(Status::invalid_argument)
 }
 
@@ -143,7 +143,7 @@ async fn pass_on(mut values: Values, kind: MessageDescriptor, out: mpsc::Sender<
             Err(why) => return drop(out.send(Err(why)).await),
         };
         let Ok(message) = decoded(kind.clone(), value).await else { return };
-        if out.send(Ok(message)).await.is_err() {
+        if out.send(claimed(message)).await.is_err() {
             return;
         }
     }

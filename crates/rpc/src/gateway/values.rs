@@ -5,6 +5,7 @@
 
 use super::source::Source;
 use crate::budget::Claim;
+use crate::footprint::json_footprint;
 use bytes::{Bytes, BytesMut};
 use tonic::Status;
 
@@ -41,7 +42,7 @@ impl Values {
             self.claim.hold(self.held.len())?;
             if let Some(end) = self.scanner.scan(&self.held) {
                 self.scanner = Scanner::default();
-                return Ok(Some(self.take(end)));
+                return self.take(end).map(Some);
             }
             if self.held.len() > self.limit {
                 let limit = self.limit;
@@ -49,7 +50,7 @@ impl Values {
                 return Err(Status::resource_exhausted(text));
             }
             if self.ended {
-                let rest = self.held.split().freeze();
+                let rest = self.take(self.held.len())?;
                 self.scanner = Scanner::default();
                 return Ok(Some(rest).filter(|rest| !rest.iter().all(u8::is_ascii_whitespace)));
             }
@@ -65,18 +66,21 @@ impl Values {
         }
     }
 
-    /// No more values are wanted: gives back the memory, and leaves the body as it is.
-    pub fn release(&mut self) {
-        (self.held, self.claim) = (BytesMut::new(), Claim::default());
+    /// Frees the buffer when no more values are wanted, and returns the claim of the last value. The body is left unread.
+    pub fn release(&mut self) -> Claim {
+        self.held = BytesMut::new();
+        std::mem::take(&mut self.claim)
     }
 
-    /// The first `n` bytes. A little rest is copied: it would keep the whole buffer, which nobody counts any more.
-    fn take(&mut self, n: usize) -> Bytes {
+    /// Takes the first `n` bytes and claims the memory needed to convert them. A short remainder is copied, because it would
+    /// keep the whole buffer alive.
+    fn take(&mut self, n: usize) -> Result<Bytes, Status> {
+        self.claim.hold(json_footprint(&self.held[..n]) + (self.held.len() - n))?;
         let value = self.held.split_to(n).freeze();
         if self.held.len() < n {
             self.held = BytesMut::from(&self.held[..]);
         }
-        value
+        Ok(value)
     }
 }
 

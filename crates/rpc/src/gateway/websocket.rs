@@ -4,6 +4,7 @@
 use super::{Asked, Source};
 use crate::answers::Body;
 use crate::backend::Member;
+use crate::budget::{CONNECTIONS, Claim, claimed};
 use crate::dispatch::Port;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -17,9 +18,11 @@ use http_body::Body as _;
 use hyper::body::Incoming;
 use hyper_util::rt::TokioIo;
 use sha1::{Digest as _, Sha1};
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
-use tokio::io::{AsyncRead, AsyncWrite};
+use std::task::{Context, Poll, ready};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_tungstenite::WebSocketStream;
@@ -30,6 +33,43 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// Texts of the client that are read ahead of the call.
 const AHEAD: usize = 4;
+
+/// Bytes that precede the payload of a client's control frame (RFC 6455, section 5.2).
+const CONTROL_HEADER: usize = 6;
+
+/// Counts the read buffer of a websocket against [`CONNECTIONS`]. The buffer grows to the largest message and never shrinks.
+struct Buffered<S> {
+    stream: S,
+    /// Bytes read since the last complete message.
+    unparsed: usize,
+    peak: usize,
+    claim: Claim,
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Buffered<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let start = buf.filled().len();
+        ready!(Pin::new(&mut self.stream).poll_read(cx, buf))?;
+        self.unparsed += buf.filled().len() - start;
+        let peak = self.peak.max(self.unparsed);
+        self.peak = peak;
+        Poll::Ready(self.claim.hold_in(&CONNECTIONS, peak).map_err(|_| io::ErrorKind::OutOfMemory.into()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Buffered<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.stream).poll_write(cx, buf)
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
 
 /// Whether a websocket is asked for.
 pub(crate) fn is_upgrade(headers: &HeaderMap) -> bool {
@@ -67,7 +107,8 @@ pub(crate) fn upgrade<M: Member>(
         let Ok(connection) = connection.await else { return };
         let limit = port.limits.max_message().saturating_mul(super::JSON_TIMES);
         let settings = WebSocketConfig::default().max_message_size(Some(limit)).max_frame_size(Some(limit));
-        let socket = WebSocketStream::from_raw_socket(TokioIo::new(connection), Role::Server, Some(settings)).await;
+        let stream = Buffered { stream: TokioIo::new(connection), unparsed: 0, peak: 0, claim: Claim::default() };
+        let socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(settings)).await;
         talk(port, asked, socket).await;
     });
     let mut response = Response::new(Body::Empty);
@@ -102,7 +143,7 @@ fn credentials(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// Holds one call. Whichever side ends, the socket is dropped without a closing handshake, as Go's.
-async fn talk<M: Member, S>(port: Arc<Port<M>>, asked: Asked, mut socket: WebSocketStream<S>)
+async fn talk<M: Member, S>(port: Arc<Port<M>>, asked: Asked, mut socket: WebSocketStream<Buffered<S>>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
@@ -128,8 +169,9 @@ where
             said = hear(room, &mut socket) => match said {
                 Said::Text(mut text) => {
                     text.push(b'\n');
+                    let Ok(text) = claimed(text.into()) else { break };
                     // There is room: it was waited for, and nobody else sends.
-                    if let Some(texts) = &texts { drop(texts.try_send(text.into())) }
+                    if let Some(texts) = &texts { drop(texts.try_send(text)) }
                 }
                 Said::Nothing => {}
                 // The call wants no more.
@@ -150,14 +192,24 @@ enum Said {
 }
 
 /// The next the client says, once there is room for it.
-async fn hear<S>(room: impl Future<Output = bool>, socket: &mut WebSocketStream<S>) -> Said
+async fn hear<S>(room: impl Future<Output = bool>, socket: &mut WebSocketStream<Buffered<S>>) -> Said
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     if !room.await {
         return Said::Deaf;
     }
-    match socket.next().await {
+    let message = socket.next().await;
+    if let Some(Ok(message)) = &message {
+        // Control frames can arrive in the middle of a fragmented message.
+        let unparsed = &mut socket.get_mut().unparsed;
+        *unparsed = if message.is_text() || message.is_binary() {
+            0
+        } else {
+            unparsed.saturating_sub(message.len() + CONTROL_HEADER)
+        };
+    }
+    match message {
         Some(Ok(Message::Text(text))) => Said::Text(text.as_bytes().to_vec()),
         Some(Ok(Message::Binary(bytes))) => Said::Text(bytes.to_vec()),
         Some(Ok(Message::Ping(_) | Message::Pong(_) | Message::Frame(_))) => Said::Nothing,

@@ -38,6 +38,8 @@ pub struct Watcher {
     pub wants_progress: bool,
     pub takes_fragments: bool,
     pub filters: Vec<i32>,
+    /// Counts this watcher against the memory budget.
+    pub _charge: Arc<rpc::Charge>,
 }
 
 /// All watches of a proxy.

@@ -250,7 +250,7 @@ pub fn serve(watches: &Arc<Watches>, terms: Terms, requests: tonic::Streaming<pb
         inner: Mutex::default(),
     };
     let outbox = Arc::new(outbox);
-    let asked = Asked { outbox: outbox.clone(), terms };
+    let asked = Asked { outbox: outbox.clone(), terms, account: rpc::Account::default() };
     let taking = tokio::spawn(asked.take(requests)).abort_handle();
     Responses { responses, outbox, taking }
 }
@@ -259,6 +259,7 @@ pub fn serve(watches: &Arc<Watches>, terms: Terms, requests: tonic::Streaming<pb
 struct Asked {
     outbox: Arc<Outbox>,
     terms: Terms,
+    account: rpc::Account,
 }
 
 impl Asked {
@@ -271,7 +272,14 @@ impl Asked {
                 None => return,
             };
             match request.request_union {
-                Some(RequestUnion::CreateRequest(request)) => self.create(request).await,
+                Some(RequestUnion::CreateRequest(request)) => {
+                    // The watcher keeps the token, and the proxy may open a stream of its own with the same keys and token.
+                    let token = self.terms.token.as_ref().map_or(0, String::len);
+                    match self.account.charge(3 * (rpc::watcher_footprint(&request) + token)) {
+                        Ok(charge) => self.create(request, charge).await,
+                        Err(status) => return self.outbox.fail(status),
+                    }
+                }
                 Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id).await,
                 Some(RequestUnion::ProgressRequest(_)) => self.progress(),
                 // As at a member.
@@ -300,7 +308,7 @@ impl Asked {
         self.reply(told).await;
     }
 
-    async fn create(&self, request: pb::WatchCreateRequest) {
+    async fn create(&self, request: pb::WatchCreateRequest, charge: rpc::Charge) {
         let range = range_of(&request, &self.terms);
         let Some(id) = self.outbox.inner.lock().register(request.watch_id, &range) else {
             return self.refuse("mvcc: duplicate watch ID provided on the WatchStream").await;
@@ -313,6 +321,7 @@ impl Asked {
             wants_progress: request.progress_notify,
             takes_fragments: request.fragment,
             filters: request.filters,
+            _charge: Arc::new(charge),
         };
         self.outbox.watches.begin(&range, watcher);
     }

@@ -14,6 +14,10 @@ fn frame(kind: u8, flags: u8, stream: u32, payload: usize) -> Vec<u8> {
     frame
 }
 
+fn goaway(last_stream: u32) -> Vec<u8> {
+    [&[0, 0, 22, 7, 0, 0, 0, 0, 0][..], &last_stream.to_be_bytes(), &[0, 0, 0, 11], b"too_many_pings"].concat()
+}
+
 fn ping() -> Vec<u8> {
     frame(6, 0, 0, 8)
 }
@@ -38,7 +42,7 @@ impl Talk {
 
     fn silent() -> Talk {
         let (client, server) = duplex(1 << 16);
-        Talk { client, server: Policed::new(server, MIN_TIME, Arc::default()) }
+        Talk { client, server: Policed::new(server, Some(MIN_TIME), None) }
     }
 
     /// The client sends, the server reads and flushes, as h2 does.
@@ -65,7 +69,7 @@ impl Talk {
 
     fn strikes(&self) -> u32 {
         match &self.server.phase {
-            Phase::Http2(police) => police.strikes,
+            Phase::Http2(http2) => http2.state.strikes,
             other => panic!("not HTTP/2: {other:?}"),
         }
     }
@@ -186,16 +190,16 @@ async fn http_1_is_nobodys_business() {
     talk.hears(b"PRI * HTTP/2").await.unwrap();
     talk.hears(b"GET").await.unwrap();
     talk.pings(10).await;
-    assert!(talk.server.leaving.is_none());
+    assert!(talk.server.closing.is_none());
     talk.says(&ping()).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn who_does_not_say_what_he_speaks_is_left() {
-    for (said, at_leisure) in [(&b""[..], false), (b"PRI * HTTP/2", false), (b"", true)] {
+    for (said, is_unlimited) in [(&b""[..], false), (b"PRI * HTTP/2", false), (b"", true)] {
         let mut talk = Talk::silent();
-        if at_leisure {
-            talk.server = Policed::at_leisure(talk.server.stream, Arc::default());
+        if is_unlimited {
+            talk.server = Policed::new(talk.server.stream, None, None);
         }
         let begin = Instant::now();
         talk.hears(said).await.unwrap();
@@ -217,6 +221,43 @@ async fn several_buffers_are_written_at_once_and_seen() {
     let bufs = [IoSlice::new(&head), IoSlice::new(&[]), IoSlice::new(&data)];
     assert!(talk.server.is_write_vectored());
     assert_eq!(talk.server.write_vectored(&bufs).await.unwrap(), head.len() + data.len());
-    let Phase::Http2(police) = &talk.server.phase else { panic!("not HTTP/2") };
-    assert!(police.open.is_empty() && police.forgiven);
+    let Phase::Http2(http2) = &talk.server.phase else { panic!("not HTTP/2") };
+    assert!(http2.state.open.is_empty() && http2.state.open_cost == 0 && http2.state.responded);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_draining_connection_gets_its_final_goaway_only_when_idle() {
+    let mut talk = Talk::begin().await;
+    talk.says(&GoAway::GRACEFUL.frame(u32::MAX >> 1)).await;
+    talk.server.flush().await.unwrap();
+    talk.hears(&headers(5, true)).await.unwrap();
+    advance(10 * DRAIN_IDLE).await;
+    talk.server.flush().await.unwrap();
+    talk.says(&headers(5, true)).await;
+    talk.server.flush().await.unwrap();
+    assert!(talk.server.closing.is_none());
+    advance(2 * DRAIN_IDLE).await;
+    talk.server.flush().await.unwrap();
+    assert_eq!(talk.rest().await, GoAway::GRACEFUL.frame(5));
+}
+
+#[tokio::test(start_paused = true)]
+async fn shutdown_lingers_until_the_client_closes_or_a_deadline_passes() {
+    for (client_closes, expected) in [(true, Duration::ZERO), (false, LINGER)] {
+        let mut talk = Talk::begin().await;
+        talk.client.write_all(&ping()).await.unwrap();
+        if client_closes {
+            talk.client.shutdown().await.unwrap();
+        }
+        let start = Instant::now();
+        talk.server.shutdown().await.unwrap();
+        assert_eq!(start.elapsed().as_secs(), expected.as_secs());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_log_limiter_reports_how_many_lines_it_suppressed() {
+    let (mut limiter, now) = (LogLimiter::new(), Instant::now());
+    assert_eq!((0..100).filter_map(|_| limiter.admit(now)).count(), LogLimiter::BURST as usize);
+    assert_eq!(limiter.admit(now + LogLimiter::PERIOD), Some(100 - u64::from(LogLimiter::BURST)));
 }

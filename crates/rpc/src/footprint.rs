@@ -1,0 +1,101 @@
+//! Estimates how much memory a request needs once it is decoded, without decoding it.
+//!
+//! Most fields of a decoded request point into the encoded message. Repeated fields are the exception: an empty
+//! operation of a Txn is 2 bytes on the wire and well over 100 in memory.
+
+use api::pb::etcdserverpb as pb;
+use prost::encoding::{WireType, decode_key, decode_varint};
+
+/// Bytes per comparison or operation of a Txn. The factor covers the growth of vectors and the operation's response.
+const TXN_ELEMENT: usize = 2 * size_of::<pb::RequestOp>() + size_of::<pb::Compare>() / 2;
+/// Encoded size of the smallest element of a repeated field: a tag and a length.
+const ELEMENT_MIN: usize = 2;
+/// Field number of `RequestOp.request_txn`.
+const REQUEST_TXN: u32 = 4;
+/// Bytes of a watcher and its entries in the watch hub's indexes, without its keys.
+const WATCHER: usize = 320;
+/// Bytes per JSON object while the gateway converts a request: a dynamic message and a node of its field map.
+const JSON_OBJECT: usize = 1024;
+/// Bytes per JSON array element or object member.
+const JSON_VALUE: usize = 128;
+
+/// Returns the bytes that `message`, a request of the method named `method`, needs in addition to its encoding.
+pub(crate) fn decoded_footprint(method: &str, message: &[u8]) -> usize {
+    match method {
+        "Txn" => scan_txn(message).unwrap_or(message.len() / ELEMENT_MIN) * TXN_ELEMENT,
+        "MemberAdd" | "MemberUpdate" => message.len() / ELEMENT_MIN * 2 * size_of::<String>(),
+        _ => 0,
+    }
+}
+
+/// Returns the bytes that the watcher created by `request` holds for its lifetime.
+pub fn watcher_footprint(request: &pb::WatchCreateRequest) -> usize {
+    WATCHER + request.key.len() + request.range_end.len() + size_of_val(&request.filters[..])
+}
+
+/// Returns the bytes that the gateway needs to convert `json` into a protobuf message, including `json` itself.
+pub(crate) fn json_footprint(json: &[u8]) -> usize {
+    let structure = json.iter().map(|byte| match byte {
+        b'{' => JSON_OBJECT,
+        b',' => JSON_VALUE,
+        _ => 0,
+    });
+    3 * json.len() + structure.sum::<usize>()
+}
+
+/// Counts the comparisons and operations of an encoded `TxnRequest`, including those of nested transactions.
+///
+/// Returns `None` for a message that is malformed or contains groups. The caller must then assume the worst case.
+fn scan_txn(mut message: &[u8]) -> Option<usize> {
+    // The unread rest of each enclosing message. Levels alternate between `TxnRequest` and `RequestOp`.
+    let mut enclosing = Vec::new();
+    let mut elements = 0;
+    loop {
+        while message.is_empty() {
+            let Some(rest) = enclosing.pop() else { return Some(elements) };
+            message = rest;
+        }
+        let (field, wire_type) = decode_key(&mut message).ok()?;
+        let len = match wire_type {
+            WireType::Varint => decode_varint(&mut message).ok().map(|_| 0)?,
+            WireType::ThirtyTwoBit => 4,
+            WireType::SixtyFourBit => 8,
+            WireType::LengthDelimited => usize::try_from(decode_varint(&mut message).ok()?).ok()?,
+            WireType::StartGroup | WireType::EndGroup => return None,
+        };
+        let payload = message.split_off(..len)?;
+        let in_txn = enclosing.len() % 2 == 0;
+        // The fields of `TxnRequest` are `compare`, `success` and `failure`.
+        elements += usize::from(in_txn && field <= 3);
+        if wire_type == WireType::LengthDelimited && matches!((in_txn, field), (true, 2 | 3) | (false, REQUEST_TXN)) {
+            enclosing.push(std::mem::replace(&mut message, payload));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use pb::request_op::Request;
+    use prost::Message as _;
+
+    #[test]
+    fn counts_nested_elements_but_not_the_contents_of_values() {
+        let put = pb::PutRequest { value: b"\x12\x00".repeat(1000).into(), ..Default::default() };
+        let op = |request| pb::RequestOp { request: Some(request) };
+        let inner = pb::TxnRequest {
+            compare: vec![pb::Compare::default(); 3],
+            success: vec![op(Request::RequestPut(put))],
+            failure: vec![pb::RequestOp::default(); 2],
+        };
+        let outer = pb::TxnRequest { failure: vec![op(Request::RequestTxn(inner.clone())); 2], ..inner };
+        assert_eq!(scan_txn(&outer.encode_to_vec()), Some(6 + 2 * 6));
+    }
+
+    #[test]
+    fn a_group_does_not_hide_the_elements_after_it() {
+        let message = [&b"\x7b\x7c"[..], &b"\x12\x00".repeat(1000)].concat();
+        assert_eq!(pb::TxnRequest::decode(&message[..]).unwrap().success.len(), 1000);
+        assert!(decoded_footprint("Txn", &message) >= 1000 * size_of::<pb::RequestOp>());
+    }
+}

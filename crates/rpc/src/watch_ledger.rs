@@ -1,0 +1,84 @@
+//! Memory accounting for one Watch stream: its watchers, and the responses that its client has not read.
+
+use crate::budget::{Account, Charge};
+use crate::footprint::watcher_footprint;
+use api::pb::etcdserverpb as pb;
+use parking_lot::Mutex;
+use pb::watch_request::RequestUnion;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use tonic::Status;
+
+/// Bytes of a response to a request while it waits in the stream's outbox.
+const RESPONSE_COST: usize = size_of::<crate::backend::Told>() + 64;
+/// The member stops taking a stream's requests at about this many unread responses.
+const UNREAD_MAX: usize = 1100;
+
+/// Shared by the task that forwards a stream's requests and the body that sends its responses.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct WatchLedger(Arc<Mutex<Charges>>);
+
+#[derive(Debug, Default)]
+struct Charges {
+    account: Account,
+    /// Create requests without a response yet. The member responds to them in order.
+    creating: VecDeque<Charge>,
+    /// Watchers by their ID.
+    watchers: BTreeMap<i64, Charge>,
+    /// One charge for each request since the outbox was last empty.
+    unread: Vec<Charge>,
+}
+
+impl WatchLedger {
+    /// Charges for a request that is about to be forwarded to the member.
+    ///
+    /// # Errors
+    /// As [`Account::charge`].
+    pub fn on_request(&self, request: &pb::WatchRequest) -> Result<(), Status> {
+        let Charges { account, creating, unread, .. } = &mut *self.0.lock();
+        if let Some(RequestUnion::CreateRequest(create)) = &request.request_union {
+            creating.push_back(account.charge(watcher_footprint(create))?);
+        }
+        if unread.len() < UNREAD_MAX {
+            unread.push(account.charge(RESPONSE_COST)?);
+        }
+        Ok(())
+    }
+
+    /// Assigns a charge to a created watcher, or releases that of a refused or canceled one.
+    pub fn on_response(&self, response: &pb::WatchResponse) {
+        if !response.created && !response.canceled {
+            return;
+        }
+        let Charges { creating, watchers, .. } = &mut *self.0.lock();
+        if !response.created {
+            watchers.remove(&response.watch_id);
+        } else if let Some(charge) = creating.pop_front().filter(|_| !response.canceled) {
+            watchers.insert(response.watch_id, charge);
+        }
+    }
+
+    /// Releases the charges for unread responses.
+    pub fn on_outbox_empty(&self) {
+        self.0.lock().unread = Vec::new();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_live_watchers_stay_charged() {
+        let ledger = WatchLedger::default();
+        let create = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(Default::default())) };
+        (0..3).for_each(|_| ledger.on_request(&create).unwrap());
+        for (watch_id, created, canceled) in [(0, true, false), (-1, true, true), (1, true, false), (0, false, true)] {
+            ledger.on_response(&pb::WatchResponse { watch_id, created, canceled, ..Default::default() });
+        }
+        ledger.on_outbox_empty();
+        let charges = ledger.0.lock();
+        assert!(charges.watchers.keys().eq([&1]));
+        assert!(charges.creating.is_empty() && charges.unread.is_empty());
+    }
+}

@@ -1,0 +1,150 @@
+//! Small inputs that make a server hold a lot: metadata, decoded requests, watchers, streams and unread responses.
+
+use super::{BUDGET_MIB, GROWTH_MAX_KIB, assert_serves};
+use api::pb::etcdserverpb as pb;
+use bytes::Bytes;
+use oxetcd_tests::ask;
+use oxetcd_tests::frames::{
+    DATA, GOAWAY, HEADERS, RST_STREAM, RawConnection, call, frame, message_frames, stream_window,
+};
+use oxetcd_tests::places::our_etcd;
+use oxetcd_tests::process::{Launch, Server};
+use oxetcd_tests::temp::TempDir;
+use oxetcd_tests::wire::Wire;
+use prost::Message;
+use std::io::Write as _;
+
+const GZIP: (&str, &str) = ("grpc-encoding", "gzip");
+/// A simple token from a log entry far in the future. Requests that carry it wait for the member to catch up.
+const FUTURE_TOKEN: (&str, &str) = ("token", "x.999999999");
+
+fn gzip(plain: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
+    encoder.write_all(plain).expect("writing to memory succeeds");
+    encoder.finish().expect("writing to memory succeeds")
+}
+
+async fn start_with_auth(folder: &TempDir) -> Server {
+    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&["--bcrypt-cost=4"]).start();
+    let wire = Wire::connect(&server.client_url()).await;
+    let user = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
+    let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
+    for (path, request) in [
+        ("/etcdserverpb.Auth/UserAdd", user.encode_to_vec()),
+        ("/etcdserverpb.Auth/UserGrantRole", grant.encode_to_vec()),
+        ("/etcdserverpb.Auth/AuthEnable", Vec::new()),
+    ] {
+        wire.bytes(path, request.into(), &[]).await.expect(path);
+    }
+    server
+}
+
+fn assert_within_budget(server: &Server) {
+    let peak_mib = server.memory_peak_kib() >> 10;
+    assert!(peak_mib < BUDGET_MIB as u64, "the member grew to {peak_mib} MiB");
+}
+
+#[tokio::test]
+async fn a_large_token_is_not_copied_for_each_message_of_a_stream() {
+    let folder = TempDir::new("large-token");
+    let server = start_with_auth(&folder).await;
+    let before = server.memory_peak_kib();
+    let wire = Wire::connect(&server.client_url()).await;
+    let token = "t".repeat(4 << 20) + FUTURE_TOKEN.1;
+    let mut stream = wire.stream(ask::KEEP_ALIVE, Bytes::new(), &[("token", &token)]);
+    (0..2000).for_each(|_| stream.send(&pb::LeaseKeepAliveRequest::default()));
+    if let Err(status) = stream.next::<pb::LeaseKeepAliveResponse>().await {
+        assert_eq!(status.message(), "etcdserver: invalid auth token");
+    }
+    let grown = server.memory_peak_kib().saturating_sub(before);
+    assert!(grown < GROWTH_MAX_KIB, "the member grew by {grown} KiB");
+}
+
+/// Each Txn is 2 KB on the wire and has a million empty operations. Canceling a call does not remove its request from the
+/// member's queues, so it must not release the request's share of the budget either.
+#[tokio::test]
+async fn decoded_transactions_count_against_the_budget_even_after_cancellation() {
+    let folder = TempDir::new("decoded-txns");
+    let server = start_with_auth(&folder).await;
+    let txn = gzip(&b"\x12\x00".repeat(1_000_000));
+    let mut connection = RawConnection::open(&server.client_address());
+    let mut is_refused = false;
+    for stream in (1..).step_by(4).take(12) {
+        let (large, small) = (stream, stream + 2);
+        connection
+            .send(&[call(large, ask::TXN, &[GZIP, FUTURE_TOKEN]), message_frames(large, true, &txn, true)].concat());
+        // The response to this call shows that the server has taken the previous one.
+        connection.send(&[call(small, ask::RANGE, &[]), message_frames(small, false, &[], true)].concat());
+        connection.until(|frame| {
+            is_refused |= frame.kind == HEADERS && frame.stream != small;
+            frame.stream == small && frame.ends_stream()
+        });
+        connection.send(&frame(RST_STREAM, 0, large, &[0, 0, 0, 8]));
+    }
+    assert!(is_refused, "the member grew to {} KiB", server.memory_peak_kib());
+    assert_within_budget(&server);
+}
+
+#[tokio::test]
+async fn watchers_count_against_a_budget() {
+    let folder = TempDir::new("large-watchers");
+    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let create = gzip(&ask::create(ask::watch(&"k".repeat(2_000_000), "")).encode_to_vec());
+    let mut connection = RawConnection::open(&server.client_address());
+    connection.send(&call(1, ask::WATCH, &[GZIP]));
+    let is_refused = (0..BUDGET_MIB * 2 / 3).any(|_| {
+        connection.send(&message_frames(1, true, &create, false));
+        connection.until(|frame| frame.kind == DATA || frame.ends_stream()).ends_stream()
+    });
+    assert!(is_refused, "the member grew to {} KiB", server.memory_peak_kib());
+    assert_serves(&server, "large watchers").await;
+}
+
+/// Each stream repeats a 4,000-byte field of the dynamic table 1,000 times.
+#[tokio::test]
+async fn a_connection_whose_open_streams_exhaust_the_budget_is_closed() {
+    let folder = TempDir::new("open-streams");
+    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let open = |stream, more: &[u8]| frame(HEADERS, 4, stream, &[&call(stream, ask::RANGE, &[])[9..], more].concat());
+    let mut connection = RawConnection::open(&server.client_address());
+    connection.send(&open(1, &[&b"\x40\x01x\x7f\xa1\x1e"[..], &[b'v'; 4000]].concat()));
+    connection.send(&(1..=300).flat_map(|n| open(2 * n + 1, &[0xbe; 1000])).collect::<Vec<_>>());
+    connection.send(&[call(1001, ask::RANGE, &[]), message_frames(1001, false, &[], true)].concat());
+    let last = connection.until(|frame| frame.kind == GOAWAY || frame.stream == 1001);
+    assert!(last.payload.ends_with(b"too_many_streams_or_headers"), "{last:?}");
+    assert_serves(&server, "many streams").await;
+}
+
+#[tokio::test]
+async fn unread_responses_delay_reads_instead_of_piling_up() {
+    const READS: u32 = 1000;
+    let folder = TempDir::new("unread-responses");
+    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let wire = Wire::connect(&server.client_url()).await;
+    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", &"v".repeat(1_400_000))).await.expect("a put");
+    // Identical Ranges share one response, but Txns do not.
+    let get = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(ask::get("k"))) };
+    let txn = ask::txn(vec![], vec![get], vec![]);
+    let read =
+        |n| [call(2 * n + 1, ask::TXN, &[]), message_frames(2 * n + 1, false, &txn.encode_to_vec(), true)].concat();
+    let mut connection = RawConnection::open(&server.client_address());
+    connection.send(&[stream_window(0), (0..READS).flat_map(read).collect()].concat());
+    // This read has a small response, but too many operations to overtake the others on the network thread.
+    let count = pb::RangeRequest { count_only: true, ..ask::get("k") };
+    let count = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(count)) };
+    let (last, marker) = (2 * READS + 1, ask::txn(vec![], vec![count; 8], vec![]).encode_to_vec());
+    connection.send(&[call(last, ask::TXN, &[]), message_frames(last, false, &marker, true)].concat());
+    connection.until(|frame| frame.stream == last);
+    let other: pb::TxnResponse = wire.unary(ask::TXN, &txn).await.expect("another connection is served");
+    assert_eq!(other.responses.len(), 1);
+
+    connection.send(&stream_window(RawConnection::WINDOW_MAX));
+    let (mut ended, mut bytes) = (0, 0);
+    connection.until(|frame| {
+        bytes += if frame.kind == DATA { frame.payload.len() } else { 0 };
+        ended += u32::from(frame.ends_stream());
+        ended == READS + 1
+    });
+    assert!(bytes > READS as usize * 1_400_000, "every read is served");
+    assert_within_budget(&server);
+}
