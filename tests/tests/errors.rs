@@ -15,15 +15,16 @@ const URLS: [&str; 2] = ["crates/go/src/url.rs", "crates/go/src/member_url.rs"];
 const LOGGING: &str = "crates/etcd/src/logging";
 const PROXIES: [&str; 2] = ["crates/etcd/src/proxy", "crates/etcd/src/gateway"];
 /// Where certificates and keys are refused, and connections.
-const CREDENTIALS: [&str; 8] = [
+const CREDENTIALS: [&str; 9] = [
     "crates/etcd/src/driver/auth/jwt.rs",
-    "crates/etcd/src/driver/auth/keys.rs",
     "crates/tls/src/client.rs",
+    "crates/tls/src/files.rs",
     "crates/tls/src/material.rs",
     "crates/tls/src/self_made.rs",
     "crates/tls/src/server.rs",
     "crates/tls/src/settings.rs",
-    "crates/tls/src/x509.rs",
+    "crates/tls/src/x509/certificate.rs",
+    "crates/tls/src/x509/crl.rs",
 ];
 /// How the TLS library's errors are told.
 const HANDSHAKES: &str = "crates/tls/src/words.rs";

@@ -388,9 +388,7 @@ fn check_tls_files(given: &Parsed, prefix: &str) -> Result<(), Exit> {
         return Err(Exit::arguments(text));
     }
     for file in [cacert, cert, key].into_iter().filter(|file| !file.is_empty()) {
-        if let Err(e) = std::fs::File::open(file) {
-            return Err(Exit::arguments(format!("open {file}: {}", go::os_text(&e))));
-        }
+        tls::read_file(file).map_err(Exit::arguments)?;
     }
     match tls(given, prefix).filter(|settings| !settings.cert.is_empty() || !settings.trusted_ca.is_empty()) {
         Some(settings) => tls::Live::open(settings).map(drop).map_err(Exit::arguments),

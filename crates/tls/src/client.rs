@@ -1,9 +1,9 @@
 //! The client's side of a handshake.
 
 use crate::live::Live;
-use crate::verify::{Findings, Found, Judge};
+use crate::verify::{Findings, Found, Verifier};
 use crate::words::{of_alert, told};
-use crate::x509::{Shown, look};
+use crate::x509::{Certificate, Shown};
 use rustls::ClientConfig;
 use rustls::client::Resumption;
 use rustls::pki_types::ServerName;
@@ -29,26 +29,26 @@ impl Client {
     pub fn new(live: Arc<Live>, protocols: &[&str]) -> Result<Client, String> {
         let protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
         let client = Client { live, protocols };
-        client.config(&Arc::default())?;
+        client.config("", &Arc::default())?;
         Ok(client)
     }
 
-    fn config(&self, findings: &Arc<Findings>) -> Result<Arc<ClientConfig>, String> {
+    fn config(&self, host: &str, findings: &Arc<Findings>) -> Result<Arc<ClientConfig>, String> {
         let (settings, provider) = (self.live.settings(), self.live.provider());
         let material = self.live.material();
         let showing = material.showing.clone();
-        let judge = Judge {
+        let verifier = Verifier {
             settings: settings.clone(),
-            anchors: if settings.skip_verify { None } else { Some(self.live.anchors(&material)?) },
+            roots: if settings.skip_verify { None } else { Some(self.live.roots(&material)?) },
             material,
-            algorithms: provider.signature_verification_algorithms,
+            host: Some(host.to_owned()),
             findings: findings.clone(),
         };
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(&settings.versions())
             .map_err(|e| e.to_string())?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(judge));
+            .with_custom_certificate_verifier(Arc::new(verifier));
         let mut config = match showing {
             Some(showing) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(showing))),
             None => builder.with_no_client_auth(),
@@ -79,16 +79,10 @@ impl Client {
     {
         let settings = self.live.settings();
         let host = settings.server_name.as_deref().unwrap_or(host);
-        let name = match ServerName::try_from(host.to_owned()) {
-            Ok(name) => name,
-            // Nobody asks for it, and nobody is told.
-            Err(_) if settings.skip_verify => ServerName::from(IpAddr::V4(Ipv4Addr::LOCALHOST)),
-            Err(_) => {
-                return Err(Failed::plain(format!("x509: no certificate can be valid for {}", go::quote(host))));
-            }
-        };
+        // This name is only used for SNI. rustls sends none for an IP address, so one stands in for names that it rejects.
+        let name = ServerName::try_from(host.to_owned()).unwrap_or(IpAddr::V4(Ipv4Addr::LOCALHOST).into());
         let findings = Arc::<Findings>::default();
-        let connector = TlsConnector::from(self.config(&findings).map_err(Failed::plain)?);
+        let connector = TlsConnector::from(self.config(host, &findings).map_err(Failed::plain)?);
         let connected = connector.connect(name, stream).await;
         connected.map(ClientStream).map_err(|e| Failed::of(&e, findings.take()))
     }
@@ -134,21 +128,20 @@ impl Failed {
             None if matches!(e.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset) => Reason::Closed,
             None => Reason::Other,
         };
-        Failed { text: found.refusal.unwrap_or_else(|| told(e)), reason, shown: found.shown }
+        Failed {
+            text: found.refusal.unwrap_or_else(|| told(e)),
+            reason: found.reason.unwrap_or(reason),
+            shown: found.shown,
+        }
     }
 }
 
 impl Reason {
     fn of(error: &rustls::Error) -> Reason {
-        use rustls::{CertificateError as C, Error as E};
+        use rustls::Error as E;
         match error {
             E::InvalidMessage(_) => Reason::NotTls,
             E::AlertReceived(alert) => Reason::Alert(of_alert(*alert)),
-            E::InvalidCertificate(C::UnknownIssuer) => Reason::UnknownAuthority,
-            E::InvalidCertificate(
-                C::Expired | C::ExpiredContext { .. } | C::NotValidYet | C::NotValidYetContext { .. },
-            ) => Reason::OutOfTime,
-            E::InvalidCertificate(C::NotValidForName | C::NotValidForNameContext { .. }) => Reason::WrongName,
             _ => Reason::Other,
         }
     }
@@ -164,7 +157,7 @@ impl<S> ClientStream<S> {
     pub fn shown(&self) -> Option<Shown> {
         let leaf = self.0.get_ref().1.peer_certificates()?.first()?;
         // It was read when it was verified.
-        look(leaf).ok().map(|seen| seen.shown())
+        Certificate::parse(leaf).ok().map(|leaf| leaf.shown())
     }
 }
 

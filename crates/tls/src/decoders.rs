@@ -1,40 +1,48 @@
-//! What reads bytes from outside, opened to the fuzzer (crate `oxetcd-fuzz`). No part of this crate's interface.
+//! Entry points for the fuzzer (crate `oxetcd-fuzz`). They are not part of this crate's interface.
 
 use crate::Settings;
-use crate::material::{Anchors, Material};
-use crate::verify::{Findings, Judge};
-use rustls::client::danger::ServerCertVerifier as _;
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::danger::ClientCertVerifier as _;
+use crate::material::Roots;
+use crate::verify::Verifier;
+use crate::x509::{Certificate, Revoked};
+use rustls::pki_types::{CertificateDer, UnixTime};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use crate::x509::decoders::*;
+/// Returns the number of DNS and IP names in a DER certificate, or `None` if it is malformed.
+pub fn count_names(der: &[u8]) -> Option<usize> {
+    let names = Certificate::parse(der).ok()?.names();
+    Some(names.dns.len() + names.ips.len())
+}
 
-/// Judges as a handshake does, by one authority.
+/// Returns the number of entries in a revocation list, or `None` if it is malformed.
+pub fn count_revoked(bytes: &[u8]) -> Option<usize> {
+    Revoked::parse(bytes).ok().map(|revoked| revoked.count())
+}
+
+/// Returns whether the input is a CA bundle with at least one certificate.
+pub fn is_bundle(text: &[u8]) -> bool {
+    Roots::parse(text).is_ok_and(|roots| !roots.pool.is_empty())
+}
+
+/// Verifies chains against one CA, as a handshake does.
 #[derive(Debug)]
-pub struct Doorkeeper(Judge);
+pub struct ChainVerifier(Arc<Roots>);
 
-impl Doorkeeper {
+impl ChainVerifier {
     /// # Errors
-    /// This authority can't be trusted.
-    pub fn new(authority: &[u8]) -> Result<Doorkeeper, String> {
-        let settings = Settings::default();
-        let provider = Arc::new(settings.provider()?);
-        let material = Arc::new(Material::read(&settings, &provider)?);
-        let anchors = Some(Anchors::of(vec![CertificateDer::from(authority.to_vec())], &provider)?);
-        let algorithms = provider.signature_verification_algorithms;
-        Ok(Doorkeeper(Judge { settings, material, anchors, algorithms, findings: Arc::new(Findings::default()) }))
+    /// `ca` is not a DER certificate.
+    pub fn new(ca: &[u8]) -> Result<ChainVerifier, String> {
+        Ok(ChainVerifier(Arc::new(Roots::new([Certificate::parse(ca)?].into_iter().collect()))))
     }
 
-    /// Whether a client that shows this chain is let in, and a server at `localhost` believed.
-    pub fn judge(&self, leaf: &[u8], others: &[&[u8]], unix_seconds: u64) -> [bool; 2] {
-        let leaf = CertificateDer::from(leaf);
+    /// Returns whether the chain is accepted from a client, and from a server named `localhost`.
+    pub fn accepts(&self, leaf: &[u8], others: &[&[u8]], unix_seconds: u64) -> [bool; 2] {
         let others: Vec<_> = others.iter().map(|der| CertificateDer::from(*der)).collect();
         let now = UnixTime::since_unix_epoch(Duration::from_secs(unix_seconds));
-        let host = ServerName::try_from("localhost").expect("it is a host's name");
-        let client = self.0.verify_client_cert(&leaf, &others, now);
-        let server = self.0.verify_server_cert(&leaf, &others, &host, &[], now);
-        [client.is_ok(), server.is_ok()]
+        [None, Some("localhost".to_owned())].map(|host| {
+            let (settings, roots) = (Settings::default(), Some(self.0.clone()));
+            let verifier = Verifier { settings, material: Arc::default(), roots, host, findings: Arc::default() };
+            verifier.verify(&leaf.into(), &others, now).is_ok()
+        })
     }
 }

@@ -8,8 +8,9 @@
 //! |---|---|
 //! | `settings` | which files and rules; etcd's texts for what contradicts itself |
 //! | `material` · `live` | the files' contents, as one set that is swapped when they change |
-//! | `x509` · `path` | what a certificate says; chains that webpki refuses and Go takes |
-//! | `verify` | who is let in: chain, then allow lists and revocations |
+//! | `files` · `pem` · `keys` | reading files and pipes; PEM blocks; keys and signatures |
+//! | `x509` | certificate parsing and chain verification, with the verdicts of Go's `crypto/x509` |
+//! | `verify` | authenticating the other side: chain, then allow lists and revocation |
 //! | `server` · `client` · `paced` | handshakes, and how many steps of them a thread does at a time |
 //! | `dial` | the connection below: to whichever address of a name answers first |
 //! | `tunnel` | tunnels through HTTP and SOCKS5 proxies |
@@ -27,10 +28,13 @@ mod cork;
 #[doc(hidden)]
 pub mod decoders;
 mod dial;
+mod files;
+pub mod keys;
 mod live;
 mod material;
+mod p521;
 mod paced;
-mod path;
+pub mod pem;
 mod self_made;
 mod server;
 mod settings;
@@ -43,9 +47,9 @@ pub use address::{NamesOf, check_address};
 pub use client::{Client, ClientStream, Failed, Reason};
 pub use cork::{Cork, Corked, cork};
 pub use dial::dial;
+pub use files::{Stamp, read_file, stamp};
 pub use live::{Expiry, Live};
 pub use material::first_of as shown_by;
-pub use material::{Stamp, stamp};
 pub use paced::{Pace, SentAway};
 pub use self_made::{SelfMade, self_made};
 pub use server::{Rejected, Server, ServerStream, names_shown};

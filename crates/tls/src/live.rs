@@ -4,10 +4,11 @@
 //! Go's etcd reads certificate and key for each handshake, one after the other, and the authorities once: a certificate that
 //! was replaced before its key breaks handshakes, and a new authority needs a restart (etcd#11555).
 
-use crate::material::{Anchors, Material, Stamp, stamps};
+use crate::files::Stamp;
+use crate::material::{Material, Roots, stamps};
 use crate::settings::Settings;
 use crate::words;
-use crate::x509::Names;
+use crate::x509::{Certificate, Names};
 use parking_lot::Mutex;
 use rustls::crypto::CryptoProvider;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,7 +27,7 @@ pub struct Live {
     settings: Settings,
     provider: Arc<CryptoProvider>,
     /// The operating system's, once somebody needed them.
-    system: OnceLock<Result<Anchors, String>>,
+    system: OnceLock<Result<Arc<Roots>, String>>,
     current: Mutex<Current>,
     reloads: AtomicU64,
     failures: AtomicU64,
@@ -58,7 +59,7 @@ impl Live {
         settings.check()?;
         let provider = Arc::new(settings.provider()?);
         let stamps = stamps(&settings);
-        let material = Material::read(&settings, &provider)?;
+        let material = Material::read(&settings)?;
         warn_of_ends(&material);
         let current = Current { stamps, material: Arc::new(material), stale: None };
         Ok(Arc::new(Live {
@@ -93,7 +94,9 @@ impl Live {
     }
 
     fn reload(&self, current: &mut Current, has_changed: bool) {
-        match Material::read(&self.settings, &self.provider) {
+        // A CA file that is being rewritten is empty for a moment.
+        let loaded = Material::read(&self.settings).and_then(|material| self.check_roots(&material).map(|()| material));
+        match loaded {
             Ok(material) => {
                 warn_of_ends(&material);
                 current.material = Arc::new(material);
@@ -120,14 +123,25 @@ impl Live {
         }
     }
 
-    /// Whose signatures count.
+    /// Returns the trusted certificates: those of the CA file, or the operating system's if no file is configured.
     ///
     /// # Errors
-    /// No file names them, and the operating system has none.
-    pub(crate) fn anchors(&self, material: &Material) -> Result<Anchors, String> {
-        match &material.anchors {
-            Some(anchors) => Ok(anchors.clone()),
-            None => self.system.get_or_init(|| Anchors::system(&self.provider)).clone(),
+    /// There are none.
+    pub(crate) fn roots(&self, material: &Material) -> Result<Arc<Roots>, String> {
+        self.check_roots(material)?;
+        match &material.roots {
+            Some(roots) => Ok(roots.clone()),
+            None => self.system.get_or_init(|| Roots::system().map(Arc::new)).clone(),
+        }
+    }
+
+    /// Fails if the CA file has no certificate. As in Go, that is harmless as long as nothing has to be verified.
+    fn check_roots(&self, material: &Material) -> Result<(), String> {
+        match material.roots.as_ref().is_some_and(|roots| roots.pool.is_empty()) {
+            true => {
+                Err(format!("tls: failed to find any PEM data in certificate input ({})", self.settings.trusted_ca))
+            }
+            false => Ok(()),
         }
     }
 
@@ -135,7 +149,7 @@ impl Live {
     pub fn own_names(&self) -> Option<Names> {
         let material = self.material();
         let leaf = material.showing.as_ref()?.cert.first()?;
-        crate::x509::look(leaf).ok().map(|seen| seen.names)
+        Certificate::parse(leaf).ok().map(|leaf| leaf.names())
     }
 
     /// How often new files were taken into use.

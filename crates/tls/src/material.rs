@@ -1,201 +1,154 @@
-//! The contents of the files: read and judged together.
+//! The contents of one set of TLS files, loaded and checked together.
 
-use crate::path::{self, Purpose};
+use crate::files::{CRL_MAX, Stamp, read_file, read_limited, stamp};
 use crate::settings::Settings;
-use crate::x509::{Revoked, Shown, look};
-use rustls::RootCertStore;
-use rustls::client::WebPkiServerVerifier;
-use rustls::crypto::CryptoProvider;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
-use rustls::server::danger::ClientCertVerifier;
+use crate::x509::{Certificate, Pool, Revoked, Shown};
+use crate::{keys, pem};
+use rustls::DistinguishedName;
+use rustls::pki_types::CertificateDer;
 use rustls::sign::CertifiedKey;
-use std::fs::File;
-use std::io::Read as _;
-use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-/// Bytes of a file of certificates or of a key: far more than any chain or bundle of the world's authorities has.
-const FILE_MAX: u64 = 8 << 20;
-/// … and of a list of revoked certificates: about a million of them.
-const LIST_MAX: u64 = 64 << 20;
+/// Maximum size in bytes of the CA names in a certificate request. The whole message must fit in 64 KiB.
+const HINTS_MAX: usize = 60_000;
 
-/// A set of files that go together.
-#[derive(Debug)]
+/// The loaded files of one [`Settings`].
+#[derive(Debug, Default)]
 pub(crate) struct Material {
-    /// What a server shows.
+    /// The certificate presented to clients.
     pub serving: Option<Arc<CertifiedKey>>,
-    /// What is shown to servers.
+    /// The certificate presented to servers.
     pub showing: Option<Arc<CertifiedKey>>,
-    pub anchors: Option<Anchors>,
+    /// `None` if no CA file is configured. May be empty.
+    pub roots: Option<Arc<Roots>>,
     pub revoked: Option<Revoked>,
-    /// Which file's certificate ends when; of a file, the one that ends first.
+    /// The earliest expiry in each certificate file.
     pub ends: Vec<(String, SystemTime)>,
 }
 
-/// Whose signatures are believed. Of clients, or of servers: `None` where nobody's are.
-#[derive(Clone, Debug)]
-pub(crate) struct Anchors {
-    pub certificates: Arc<[CertificateDer<'static>]>,
-    pub of_clients: Option<Arc<dyn ClientCertVerifier>>,
-    pub of_servers: Option<Arc<WebPkiServerVerifier>>,
-    /// From when, and until when, all of them count.
-    dates: Option<(SystemTime, SystemTime)>,
-    provider: Arc<CryptoProvider>,
+/// The trusted certificates.
+#[derive(Debug)]
+pub(crate) struct Roots {
+    pub pool: Pool,
+    /// The CA names sent to clients so that they can choose a certificate. Empty means any CA.
+    pub hints: Vec<DistinguishedName>,
 }
 
 impl Material {
+    /// Reads every file that `settings` names.
+    ///
     /// # Errors
-    /// A file can't be read, or does not go with the others; texts as Go's, with the file's name.
-    pub fn read(settings: &Settings, provider: &Arc<CryptoProvider>) -> Result<Material, String> {
-        let mut ends = Vec::new();
-        let mut pair = |cert: &String, key: &String| -> Result<Option<Arc<CertifiedKey>>, String> {
-            if cert.is_empty() {
-                return Ok(None);
+    /// A file is unreadable or malformed, or a key does not match its certificate. The message names the file.
+    pub fn read(settings: &Settings) -> Result<Material, String> {
+        let mut material = Material::default();
+        material.serving = material.key_pair(&settings.cert, &settings.key)?;
+        let showing = material.key_pair(&settings.client_cert, &settings.client_key)?;
+        material.showing = showing.or_else(|| material.serving.clone());
+        let Settings { trusted_ca, crl, .. } = settings;
+        if !trusted_ca.is_empty() {
+            let roots = Roots::parse(&read_file(trusted_ca)?).map_err(|e| format!("{trusted_ca}: {e}"))?;
+            material.note_expiry(trusted_ca, roots.pool.certificates());
+            material.roots = Some(Arc::new(roots));
+        }
+        if !crl.is_empty() {
+            material.revoked = Some(Revoked::parse(&read_limited(crl, CRL_MAX)?).map_err(|e| format!("{crl}: {e}"))?);
+        }
+        Ok(material)
+    }
+
+    /// Loads a certificate chain and its key like Go's `tls.LoadX509KeyPair`. Returns `None` if `cert` is empty.
+    fn key_pair(&mut self, cert: &str, key: &str) -> Result<Option<Arc<CertifiedKey>>, String> {
+        if cert.is_empty() {
+            return Ok(None);
+        }
+        let (leaf, chain) = read_chain(cert)?;
+        let text = read_file(key)?;
+        let block =
+            pem::blocks(&text).find(|block| block.label == "PRIVATE KEY" || block.label.ends_with(" PRIVATE KEY"));
+        let block = block.ok_or_else(|| match pem::blocks(&text).next() {
+            None => format!("tls: failed to find any PEM data in key input ({key})"),
+            Some(block) if block.label == "CERTIFICATE" => {
+                format!("tls: found a certificate rather than a key in the PEM for the private key ({key})")
             }
-            let pair = certified(cert, key, provider)?;
-            ends.extend(first_end(cert, &pair.cert));
-            Ok(Some(Arc::new(pair)))
-        };
-        let serving = pair(&settings.cert, &settings.key)?;
-        let showing = pair(&settings.client_cert, &settings.client_key)?.or_else(|| serving.clone());
-        let anchors =
-            (!settings.trusted_ca.is_empty()).then(|| Anchors::read(&settings.trusted_ca, provider)).transpose()?;
-        if let Some(anchors) = &anchors {
-            ends.extend(first_end(&settings.trusted_ca, &anchors.certificates));
+            Some(_) => {
+                format!("tls: failed to find PEM block with type ending in \"PRIVATE KEY\" in key input ({key})")
+            }
+        })?;
+        let signer =
+            keys::signing_key(&block.der).map_err(|e| format!("tls: failed to parse private key ({key}): {e}"))?;
+        let public = leaf.key.as_ref().ok_or_else(|| format!("tls: unknown public key algorithm ({cert})"))?;
+        if signer.public_key().as_deref() != Some(public.spki()) {
+            return Err(format!("tls: private key does not match public key (of {key} and {cert})"));
         }
-        let crl = &settings.crl;
-        let list = || Revoked::parse(&contents(crl, LIST_MAX)?).map_err(|e| format!("{crl}: {e}"));
-        let revoked = (!crl.is_empty()).then(list).transpose()?;
-        Ok(Material { serving, showing, anchors, revoked, ends })
+        let issuers: Vec<_> = chain[1..].iter().filter_map(|der| Certificate::parse(der).ok()).collect();
+        self.note_expiry(cert, issuers.iter().chain([&leaf]));
+        Ok(Some(Arc::new(CertifiedKey::new(chain, signer))))
+    }
+
+    fn note_expiry<'a>(&mut self, file: &str, certificates: impl Iterator<Item = &'a Certificate>) {
+        let first = certificates.min_by_key(|certificate| certificate.not_after);
+        self.ends.extend(first.map(|certificate| (file.to_owned(), certificate.shown().not_after)));
     }
 }
 
-impl Anchors {
-    fn read(file: &str, provider: &Arc<CryptoProvider>) -> Result<Anchors, String> {
-        let certificates = chain(file)?;
-        for certificate in &certificates {
-            let added = RootCertStore::empty().add(certificate.clone());
-            added.map_err(|e| format!("{file}: not a certificate to trust: {e}"))?;
-        }
-        Anchors::of(certificates, provider)
-    }
-
-    /// Those of the operating system: what counts where no file is named.
+impl Roots {
+    /// Parses a CA bundle like etcd's `tlsutil.NewCertPool`: every PEM block must be a certificate, whatever its label.
     ///
     /// # Errors
-    /// It has none.
-    pub fn system(provider: &Arc<CryptoProvider>) -> Result<Anchors, String> {
-        let anchors = Anchors::of(rustls_native_certs::load_native_certs().certs, provider)?;
-        match anchors.of_clients.is_none() && anchors.of_servers.is_none() {
-            true => Err("x509: no system root certificates available: name a file of authorities to trust".into()),
-            false => Ok(anchors),
-        }
+    /// A block is not a valid certificate.
+    pub fn parse(text: &[u8]) -> Result<Roots, String> {
+        let certificates = pem::blocks(text).zip(1..).map(|(block, number)| {
+            Certificate::parse(&block.der).map_err(|e| format!("{e} (PEM block {number}, {})", go::quote(&block.label)))
+        });
+        Ok(Roots::new(certificates.collect::<Result<_, _>>()?))
     }
 
-    /// Those of these certificates that can be read.
+    pub fn new(pool: Pool) -> Roots {
+        let fits = pool.subjects().map(|subject| 2 + subject.len()).sum::<usize>() <= HINTS_MAX;
+        let hints = pool.subjects().filter(|_| fits).map(|subject| subject.to_vec().into()).collect();
+        Roots { pool, hints }
+    }
+
+    /// Loads the operating system's CAs, skipping those that cannot be parsed. As in Go, their names are not sent to clients.
     ///
     /// # Errors
-    /// rustls does not judge by them.
-    pub fn of(certificates: Vec<CertificateDer<'static>>, provider: &Arc<CryptoProvider>) -> Result<Anchors, String> {
-        let store = |purpose| {
-            let mut store = RootCertStore::empty();
-            let vouching = certificates.iter().filter(|anchor| path::vouches_for(anchor, purpose));
-            // Some of the operating system's nobody can read; the others count.
-            store.add_parsable_certificates(vouching.cloned());
-            (!store.is_empty()).then(|| Arc::new(store))
-        };
-        let of_clients = |store| WebPkiClientVerifier::builder_with_provider(store, provider.clone()).build();
-        let of_servers = |store| WebPkiServerVerifier::builder_with_provider(store, provider.clone()).build();
-        Ok(Anchors {
-            of_clients: store(Purpose::Client).map(of_clients).transpose().map_err(|e| e.to_string())?,
-            of_servers: store(Purpose::Server).map(of_servers).transpose().map_err(|e| e.to_string())?,
-            dates: dates(&certificates),
-            provider: provider.clone(),
-            certificates: certificates.into(),
-        })
-    }
-
-    /// Those that have begun and not ended: webpki does not look at their dates, Go does.
-    pub fn as_of(&self, now: UnixTime) -> Anchors {
-        let now = SystemTime::UNIX_EPOCH + Duration::from_secs(now.as_secs());
-        if self.dates.is_none_or(|(from, to)| from <= now && now <= to) {
-            return self.clone();
+    /// The system has none.
+    pub fn system() -> Result<Roots, String> {
+        let found = rustls_native_certs::load_native_certs().certs;
+        let pool: Pool = found.iter().filter_map(|der| Certificate::parse(der).ok()).collect();
+        if pool.is_empty() {
+            return Err("x509: no system root certificates available: name a file of authorities to trust".into());
         }
-        let counts = |anchor: &&CertificateDer<'_>| {
-            look(anchor).is_ok_and(|seen| seen.not_before <= now && now <= seen.not_after)
-        };
-        let current = self.certificates.iter().filter(counts).cloned().collect();
-        Anchors::of(current, &self.provider).expect("all of them were taken before")
+        Ok(Roots { pool, hints: Vec::new() })
     }
 }
 
-/// From when, and until when, all of them count.
-fn dates(certificates: &[CertificateDer<'_>]) -> Option<(SystemTime, SystemTime)> {
-    let seen = || certificates.iter().filter_map(|certificate| look(certificate).ok());
-    Some((seen().map(|seen| seen.not_before).max()?, seen().map(|seen| seen.not_after).min()?))
+/// Returns the first certificate in a file, parsed, and all of its certificates in DER.
+fn read_chain(file: &str) -> Result<(Certificate, Vec<CertificateDer<'static>>), String> {
+    let text = read_file(file)?;
+    let certificates = pem::blocks(&text).filter(|block| block.label == "CERTIFICATE");
+    let chain: Vec<CertificateDer<'static>> = certificates.map(|block| block.der.into()).collect();
+    let leaf = chain.first().ok_or_else(|| match pem::blocks(&text).next() {
+        None => format!("tls: failed to find any PEM data in certificate input ({file})"),
+        Some(block) if block.label.ends_with("PRIVATE KEY") => format!(
+            "tls: failed to find certificate PEM data in certificate input, but did find a private key; PEM inputs may \
+             have been switched ({file})"
+        ),
+        Some(_) => format!("tls: failed to find \"CERTIFICATE\" PEM block in certificate input ({file})"),
+    })?;
+    Ok((Certificate::parse(leaf).map_err(|e| format!("{file}: {e}"))?, chain))
 }
 
-fn certified(cert: &str, key: &str, provider: &CryptoProvider) -> Result<CertifiedKey, String> {
-    let chain = chain(cert)?;
-    let secret = PrivateKeyDer::from_pem_slice(&contents(key, FILE_MAX)?)
-        .map_err(|_| format!("tls: failed to find any PEM data in key input ({key})"))?;
-    let signer = provider.key_provider.load_private_key(secret);
-    let signer = signer.map_err(|e| format!("tls: failed to parse private key ({key}): {e}"))?;
-    // rustls has this check, too, but can't read certificates of version 1.
-    let public = look(&chain[0])?.public_key;
-    match signer.public_key() {
-        Some(own) if own.as_ref() != public => {
-            Err(format!("tls: private key does not match public key (of {key} and {cert})"))
-        }
-        _ => Ok(CertifiedKey::new(chain, signer)),
-    }
-}
-
-fn chain(file: &str) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&contents(file, FILE_MAX)?).collect();
-    let all = all.map_err(|e| format!("{file}: malformed PEM: {e}"))?;
-    for certificate in &all {
-        look(certificate).map_err(|e| format!("{file}: {e}"))?;
-    }
-    match all.is_empty() {
-        true => Err(format!("tls: failed to find any PEM data in certificate input ({file})")),
-        false => Ok(all),
-    }
-}
-
-/// What the first certificate of a file says.
+/// Returns a summary of the first certificate in a PEM file.
 ///
 /// # Errors
-/// The file is none of certificates.
+/// The file is unreadable or does not start with a valid certificate.
 pub fn first_of(file: &str) -> Result<Shown, String> {
-    Ok(look(&chain(file)?[0])?.shown())
+    Ok(read_chain(file)?.0.shown())
 }
 
-fn first_end(file: &str, chain: &[CertificateDer<'_>]) -> Option<(String, SystemTime)> {
-    let ends = chain.iter().filter_map(|certificate| Some(look(certificate).ok()?.not_after));
-    Some((file.to_owned(), ends.min()?))
-}
-
-fn contents(file: &str, max: u64) -> Result<Vec<u8>, String> {
-    let failed = |e: std::io::Error| format!("open {file}: {}", go::os_text(&e));
-    let mut bytes = Vec::new();
-    let read = File::open(file).map_err(failed)?.take(max + 1).read_to_end(&mut bytes).map_err(failed)?;
-    if read as u64 > max { Err(format!("{file} has more than {max} bytes")) } else { Ok(bytes) }
-}
-
-/// What tells a file from what was there before, as far as the file system knows. `None`: there is none.
-pub type Stamp = Option<(u64, u64, i64, i64, i64, i64, u64)>;
-
-/// A file's stamp.
-pub fn stamp(file: &str) -> Stamp {
-    let m = std::fs::metadata(file).ok()?;
-    Some((m.dev(), m.ino(), m.mtime(), m.mtime_nsec(), m.ctime(), m.ctime_nsec(), m.size()))
-}
-
-/// The stamps of all files.
+/// Returns the stamps of all files that `settings` names.
 pub(crate) fn stamps(settings: &Settings) -> Vec<Stamp> {
     let Settings { cert, key, client_cert, client_key, trusted_ca, crl, .. } = settings;
     let files = [cert, key, client_cert, client_key, trusted_ca, crl];

@@ -45,7 +45,7 @@ pub fn self_made(folder: &Path, hosts: &[String], years: u64) -> Result<SelfMade
     let (cert, key) = sign(hosts, until).map_err(|e| format!("cannot make a certificate: {e}"))?;
     // The key first: a crash in between leaves no certificate without one.
     write(&made.key, 0o600, &key).map_err(failed)?;
-    write(&made.cert, 0o644, &cert).map_err(failed)?;
+    write(&made.cert, 0o666, &cert).map_err(failed)?;
     tracing::info!(path = %made.cert.display(), "created cert file");
     tracing::info!(path = %made.key.display(), "created key file");
     Ok(made)

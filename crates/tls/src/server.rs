@@ -2,9 +2,9 @@
 
 use crate::live::Live;
 use crate::paced::{Pace, SentAway};
-use crate::verify::{Findings, Judge};
+use crate::verify::{Findings, Verifier};
 use crate::words::told;
-use crate::x509::Names;
+use crate::x509::{Certificate, Names};
 use rustls::ServerConfig;
 use rustls::server::{Acceptor, NoServerSessionStorage};
 use rustls::sign::SingleCertAndKey;
@@ -66,14 +66,10 @@ impl Server {
             .with_protocol_versions(&settings.versions())
             .map_err(|e| e.to_string())?;
         let builder = if settings.demands_certificates() {
-            let judge = Judge {
-                settings: settings.clone(),
-                anchors: Some(self.live.anchors(&material)?),
-                material,
-                algorithms: provider.signature_verification_algorithms,
-                findings: findings.clone(),
-            };
-            builder.with_client_cert_verifier(Arc::new(judge))
+            let roots = Some(self.live.roots(&material)?);
+            let verifier =
+                Verifier { settings: settings.clone(), material, roots, host: None, findings: findings.clone() };
+            builder.with_client_cert_verifier(Arc::new(verifier))
         } else {
             builder.with_no_client_auth()
         };
@@ -128,7 +124,7 @@ impl Server {
 pub fn names_shown<S>(stream: &ServerStream<S>) -> Option<Names> {
     let leaf = stream.get_ref().1.peer_certificates()?.first()?;
     // It was read when it was verified.
-    crate::x509::look(leaf).ok().map(|seen| seen.names)
+    Certificate::parse(leaf).ok().map(|leaf| leaf.names())
 }
 
 impl std::fmt::Display for Rejected {

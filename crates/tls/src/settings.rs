@@ -1,5 +1,6 @@
 //! Which files and rules there are, as flags say it (etcd `transport.TLSInfo`).
 
+use crate::p521::P521;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::{ProtocolVersion, SupportedCipherSuite, SupportedProtocolVersion};
 
@@ -80,6 +81,7 @@ impl Settings {
     /// None of the cipher suites can be had.
     pub(crate) fn provider(&self) -> Result<CryptoProvider, String> {
         let mut provider = aws_lc_rs::default_provider();
+        provider.kx_groups.extend([aws_lc_rs::kx_group::SECP256R1MLKEM768, &P521]);
         if self.suites.is_empty() {
             return Ok(provider);
         }

@@ -1,36 +1,36 @@
-//! Who is let in, and which servers are believed: webpki's judgement of the chain, with Go's two cases more (`path`), then
-//! etcd's own rules about the leaf.
+//! Authenticates the other side of a handshake. Client, peer and metrics listeners and all outgoing connections use the
+//! same steps, in Go's order: parse the certificates, verify the chain, apply the allow lists, check for revocation.
 
-use crate::material::{Anchors, Material};
-use crate::path::{self, Purpose};
+use crate::client::Reason;
+use crate::keys::{KeyType, SCHEMES};
+use crate::material::{Material, Roots};
 use crate::settings::Settings;
-use crate::x509::{self, Names, Shown};
+use crate::x509::{self, Certificate, Shown, Usage, VerifyError};
 use parking_lot::Mutex;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
-use rustls::server::ParsedCertificate;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
+use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, Error, PeerMisbehaved, SignatureScheme};
 use std::sync::Arc;
 
-/// What etcd says where a certificate is good but not on a list.
-const NOT_ALLOWED: &str = "client certificate authentication failed";
+/// The largest RSA key that Go's `crypto/tls` accepts from a peer, in bits. Larger keys make verification slow.
+const RSA_BITS_MAX: usize = 8192;
 
-/// Certificates above the leaf that are looked at, of those that the other side shows. Each may be the issuer of each: some more, and
-/// a stranger's handshake takes seconds.
-const OTHERS_MAX: usize = 7;
+/// The error for which rustls sends the `bad_certificate` alert.
+const BAD_CERTIFICATE: CertificateError = CertificateError::BadEncoding;
 
-/// What one handshake found out: TLS's own errors have no room for it.
+/// Carries the details of one verification to the caller of the handshake, because rustls's errors cannot.
 #[derive(Debug, Default)]
 pub(crate) struct Findings(Mutex<Found>);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Found {
-    /// The certificate that the other side showed.
+    /// The certificate that the other side presented.
     pub shown: Option<Shown>,
-    /// Why it was refused, in etcd's words.
+    /// Go's message for the rejection.
     pub refusal: Option<String>,
+    /// The kind of rejection, if the chain was at fault.
+    pub reason: Option<Reason>,
 }
 
 impl Findings {
@@ -38,95 +38,107 @@ impl Findings {
         std::mem::take(&mut self.0.lock())
     }
 
-    /// The error that makes TLS send the alert which Go sends.
-    fn refuse(&self, why: String, error: CertificateError) -> Error {
-        self.0.lock().refusal = Some(why);
+    /// Records `message` and returns `error`, which selects the alert.
+    fn refuse(&self, message: String, error: CertificateError) -> Error {
+        self.0.lock().refusal = Some(message);
         error.into()
-    }
-
-    fn look(&self, leaf: &CertificateDer<'_>) -> Result<Names, Error> {
-        let seen = x509::look(leaf).map_err(|why| self.refuse(why, CertificateError::BadEncoding))?;
-        self.0.lock().shown = Some(seen.shown());
-        Ok(seen.names)
     }
 }
 
-/// How one side of one handshake judges the other.
+/// The certificate verifier of one handshake.
 #[derive(Debug)]
-pub(crate) struct Judge {
+pub(crate) struct Verifier {
     pub settings: Settings,
     pub material: Arc<Material>,
-    /// `None`: any certificate will do.
-    pub anchors: Option<Anchors>,
-    pub algorithms: WebPkiSupportedAlgorithms,
+    /// `None` disables chain and host name verification (`--insecure-skip-tls-verify`).
+    pub roots: Option<Arc<Roots>>,
+    /// The host that a server's certificate must be valid for. `None` when verifying a client.
+    pub host: Option<String>,
     pub findings: Arc<Findings>,
 }
 
-impl Judge {
-    /// The rules about a leaf whose chain holds.
-    fn is_allowed(&self, leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>], names: &Names) -> Result<(), Error> {
-        let Settings { allowed_cns, allowed_hostnames, .. } = &self.settings;
-        let on_list = match (allowed_cns.is_empty(), allowed_hostnames.is_empty()) {
-            (true, true) => true,
-            // As in Go: who believes anybody has verified nobody who could be on a list.
-            _ if self.anchors.is_none() => false,
-            (false, _) => allowed_cns.contains(&names.common_name),
-            (true, false) => allowed_hostnames.iter().any(|host| is_valid_for(leaf, host) || is_listed(names, host)),
-        };
-        if !on_list {
-            return Err(self.findings.refuse(NOT_ALLOWED.to_owned(), CertificateError::BadEncoding));
+impl Verifier {
+    pub fn verify(&self, leaf: &CertificateDer<'_>, others: &[CertificateDer<'_>], now: UnixTime) -> Result<(), Error> {
+        let refuse = |message| self.findings.refuse(message, BAD_CERTIFICATE);
+        let mut presented = vec![self.parse(leaf).map_err(refuse)?];
+        self.findings.0.lock().shown = Some(presented[0].shown());
+        for other in others {
+            presented.push(self.parse(other).map_err(refuse)?);
+        }
+        let (leaf, intermediates) = (&presented[0], &presented[1..]);
+        if let Some(roots) = &self.roots {
+            let usage = if self.host.is_some() { Usage::Server } else { Usage::Client };
+            let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
+            x509::verify(leaf, intermediates, &roots.pool, usage, self.host.as_deref(), now)
+                .map_err(|error| self.refuse_chain(&error))?;
+        }
+        if !self.is_allowed(leaf) {
+            return Err(refuse("client certificate authentication failed".into()));
         }
         let Some(revoked) = &self.material.revoked else { return Ok(()) };
-        let shown = std::iter::once(leaf).chain(others);
-        revoked.check(shown).map_err(|why| self.findings.refuse(why, CertificateError::Revoked))
+        revoked.check(&presented).map_err(|message| self.findings.refuse(message, CertificateError::Revoked))
     }
 
-    fn unusual(
-        &self,
-        verdict: Result<(), Error>,
-        anchors: Option<&Anchors>,
-        leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        now: UnixTime,
-        purpose: Purpose,
-    ) -> Result<(), Error> {
-        match (verdict, anchors) {
-            (Err(_), Some(anchors)) if path::is_unusual(leaf, others) => {
-                Ok(path::verify(leaf, others, &anchors.certificates, &self.algorithms, now, purpose)?)
+    fn parse(&self, der: &[u8]) -> Result<Certificate, String> {
+        let (side, what) = match self.host {
+            Some(_) => ("server", "certificate from server"),
+            None => ("client", "client certificate"),
+        };
+        let certificate = Certificate::parse(der).map_err(|e| format!("tls: failed to parse {what}: {e}"))?;
+        match certificate.key.as_ref().map(|key| key.kind) {
+            Some(KeyType::Rsa(bits)) if bits > RSA_BITS_MAX => {
+                Err(format!("tls: {side} sent certificate containing RSA key larger than {RSA_BITS_MAX} bits"))
             }
-            (verdict, _) => verdict,
+            _ => Ok(certificate),
         }
     }
 
-    fn signature(
+    fn refuse_chain(&self, error: &VerifyError) -> Error {
+        let (reason, alert) = match error {
+            VerifyError::UnknownAuthority(_) => (Reason::UnknownAuthority, CertificateError::UnknownIssuer),
+            VerifyError::OutsideValidity { .. } => (Reason::OutOfTime, CertificateError::Expired),
+            VerifyError::Hostname(_) => (Reason::WrongName, BAD_CERTIFICATE),
+            _ => (Reason::Other, BAD_CERTIFICATE),
+        };
+        self.findings.0.lock().reason = Some(reason);
+        self.findings.refuse(format!("tls: failed to verify certificate: {error}"), alert)
+    }
+
+    /// Applies the allowed common names or host names. As in Go, an unverified certificate is on neither list.
+    fn is_allowed(&self, leaf: &Certificate) -> bool {
+        let Settings { allowed_cns, allowed_hostnames, .. } = &self.settings;
+        let is_listed = || {
+            allowed_cns.contains(&leaf.subject.common_name)
+                || allowed_hostnames.iter().any(|host| leaf.verify_hostname(host).is_ok())
+        };
+        (allowed_cns.is_empty() && allowed_hostnames.is_empty()) || (self.roots.is_some() && is_listed())
+    }
+
+    /// Checks that the other side holds the private key of `leaf`.
+    fn verify_signature(
         &self,
-        verdict: Result<HandshakeSignatureValid, Error>,
-        (message, leaf, signed): (&[u8], &CertificateDer<'_>, &DigitallySignedStruct),
+        message: &[u8],
+        leaf: &[u8],
+        signed: &DigitallySignedStruct,
         is_tls13: bool,
     ) -> Result<HandshakeSignatureValid, Error> {
-        verdict.or_else(|why| {
-            let held = path::signature(message, leaf, signed, &self.algorithms, is_tls13);
-            held.map(|()| HandshakeSignatureValid::assertion()).map_err(|_| why)
+        let Some(key) = Certificate::parse(leaf).ok().and_then(|leaf| leaf.key) else {
+            let message = "tls: certificate contains an unsupported type of public key".into();
+            return Err(self.findings.refuse(message, CertificateError::InvalidPurpose));
+        };
+        let scheme = SCHEMES.into_iter().find(|(id, scheme)| *id == signed.scheme && key.supports(*scheme, is_tls13));
+        let (_, scheme) = scheme.ok_or(PeerMisbehaved::SignedHandshakeWithUnadvertisedSigScheme)?;
+        key.verify(scheme, message, signed.signature()).map(|()| HandshakeSignatureValid::assertion()).map_err(|e| {
+            let side = if self.host.is_some() { "server" } else { "client" };
+            let message = format!("tls: invalid signature by the {side} certificate: {e}");
+            self.findings.refuse(message, CertificateError::BadSignature)
         })
     }
 }
 
-/// Whether a certificate has a name that no host can have, `*.domain` say: as in Go that is compared as it stands.
-fn is_listed(names: &Names, host: &str) -> bool {
-    ServerName::try_from(host).is_err() && names.dns.iter().any(|name| name.eq_ignore_ascii_case(host))
-}
-
-/// Whether a certificate is valid for a host's name or address.
-fn is_valid_for(leaf: &CertificateDer<'_>, host: &str) -> bool {
-    let name = ServerName::try_from(host);
-    let parsed = ParsedCertificate::try_from(leaf);
-    matches!((name, parsed), (Ok(name), Ok(parsed)) if rustls::client::verify_server_name(&parsed, &name).is_ok())
-}
-
-impl ClientCertVerifier for Judge {
+impl ClientCertVerifier for Verifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        let known = self.anchors.as_ref().and_then(|anchors| anchors.of_clients.as_ref());
-        known.map_or(&[], |known| known.root_hint_subjects())
+        self.roots.as_ref().map_or(&[], |roots| &roots.hints)
     }
 
     fn verify_client_cert(
@@ -135,16 +147,7 @@ impl ClientCertVerifier for Judge {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let (names, others) = (self.findings.look(leaf)?, &*path::above(leaf, others, OTHERS_MAX));
-        let anchors = self.anchors.as_ref().map(|anchors| anchors.as_of(now));
-        let verdict = match anchors.as_ref().map(|anchors| &anchors.of_clients) {
-            Some(Some(known)) => known.verify_client_cert(leaf, others, now).map(drop),
-            Some(None) => Err(CertificateError::InvalidPurpose.into()),
-            None => Err(CertificateError::UnknownIssuer.into()),
-        };
-        self.unusual(verdict, anchors.as_ref(), leaf, others, now, Purpose::Client)?;
-        self.is_allowed(leaf, others, &names)?;
-        Ok(ClientCertVerified::assertion())
+        self.verify(leaf, others, now).map(|()| ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -153,8 +156,7 @@ impl ClientCertVerifier for Judge {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let verdict = verify_tls12_signature(message, leaf, signed, &self.algorithms);
-        self.signature(verdict, (message, leaf, signed), false)
+        self.verify_signature(message, leaf, signed, false)
     }
 
     fn verify_tls13_signature(
@@ -163,40 +165,25 @@ impl ClientCertVerifier for Judge {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let verdict = verify_tls13_signature(message, leaf, signed, &self.algorithms);
-        self.signature(verdict, (message, leaf, signed), true)
+        self.verify_signature(message, leaf, signed, true)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        SCHEMES.map(|(id, _)| id).into()
     }
 }
 
-impl ServerCertVerifier for Judge {
+impl ServerCertVerifier for Verifier {
+    /// Uses `self.host` instead of rustls's name, which cannot represent every host name that Go accepts.
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
-        server: &ServerName<'_>,
-        ocsp: &[u8],
+        _name: &ServerName<'_>,
+        _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let (names, others) = (self.findings.look(leaf)?, &*path::above(leaf, others, OTHERS_MAX));
-        if let Some(anchors) = self.anchors.as_ref().map(|anchors| anchors.as_of(now)) {
-            let verdict = match &anchors.of_servers {
-                Some(known) => known.verify_server_cert(leaf, others, server, ocsp, now).map(drop),
-                None => Err(CertificateError::InvalidPurpose.into()),
-            };
-            let is_unusual = verdict.is_err() && path::is_unusual(leaf, others);
-            self.unusual(verdict, Some(&anchors), leaf, others, now, Purpose::Server)
-                .map_err(|why| self.misnamed(why, &names, server))?;
-            let host = server.to_str();
-            if is_unusual && !is_valid_for(leaf, &host) {
-                return Err(self.findings.refuse(names.mismatch(&host), CertificateError::NotValidForName));
-            }
-        }
-        self.is_allowed(leaf, others, &names)?;
-        Ok(ServerCertVerified::assertion())
+        self.verify(leaf, others, now).map(|()| ServerCertVerified::assertion())
     }
 
     fn verify_tls12_signature(
@@ -205,7 +192,7 @@ impl ServerCertVerifier for Judge {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        ClientCertVerifier::verify_tls12_signature(self, message, leaf, signed)
+        self.verify_signature(message, leaf, signed, false)
     }
 
     fn verify_tls13_signature(
@@ -214,25 +201,13 @@ impl ServerCertVerifier for Judge {
         leaf: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        ClientCertVerifier::verify_tls13_signature(self, message, leaf, signed)
+        self.verify_signature(message, leaf, signed, true)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.algorithms.supported_schemes()
+        SCHEMES.map(|(id, _)| id).into()
     }
 }
 
-impl Judge {
-    /// Go's text for a certificate of somebody else.
-    fn misnamed(&self, why: Error, names: &Names, server: &ServerName<'_>) -> Error {
-        match why {
-            Error::InvalidCertificate(
-                error @ (CertificateError::NotValidForName | CertificateError::NotValidForNameContext { .. }),
-            ) => {
-                let text = format!("tls: failed to verify certificate: {}", names.mismatch(&server.to_str()));
-                self.findings.refuse(text, error)
-            }
-            other => other,
-        }
-    }
-}
+#[cfg(test)]
+mod tests;

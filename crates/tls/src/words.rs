@@ -1,9 +1,10 @@
 //! Failures as Go's `crypto/tls` and `crypto/x509` tell them: logs of etcd are searched for these texts.
 
-use rustls::pki_types::UnixTime;
-use rustls::{AlertDescription, CertificateError, Error, PeerIncompatible};
+use crate::x509::der::EPOCH;
+use jiff::SignedDuration;
+use rustls::{AlertDescription, Error, PeerIncompatible};
 use std::io;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 /// A failed handshake, read or write, in Go's words; what is not TLS's, as it is.
 pub fn told(e: &io::Error) -> String {
@@ -29,7 +30,6 @@ pub fn alert(told: &str) -> Option<&str> {
 pub(crate) fn of(error: &Error) -> String {
     match error {
         Error::AlertReceived(alert) => format!("{ALERT}{}", of_alert(*alert)),
-        Error::InvalidCertificate(why) => format!("tls: failed to verify certificate: {}", of_certificate(why)),
         Error::NoCertificatesPresented => "tls: client didn't provide a certificate".to_owned(),
         Error::InvalidMessage(_) => "tls: first record does not look like a TLS handshake".to_owned(),
         Error::NoApplicationProtocol => "tls: client requested unsupported application protocols".to_owned(),
@@ -50,26 +50,6 @@ fn of_incompatible(why: &PeerIncompatible) -> String {
             "peer doesn't support any of the certificate's signature algorithms".to_owned()
         }
         other => format!("{other:?}"),
-    }
-}
-
-fn of_certificate(why: &CertificateError) -> String {
-    let outside = |now: UnixTime, relation: &str, bound: UnixTime| {
-        let (now, bound) = (time(of_unix(now)), time(of_unix(bound)));
-        format!("x509: certificate has expired or is not yet valid: current time {now} is {relation} {bound}")
-    };
-    match why {
-        CertificateError::ExpiredContext { time, not_after } => outside(*time, "after", *not_after),
-        CertificateError::NotValidYetContext { time, not_before } => outside(*time, "before", *not_before),
-        CertificateError::Expired | CertificateError::NotValidYet => {
-            "x509: certificate has expired or is not yet valid: ".to_owned()
-        }
-        CertificateError::UnknownIssuer => "x509: certificate signed by unknown authority".to_owned(),
-        CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
-            "x509: certificate specifies an incompatible key usage".to_owned()
-        }
-        CertificateError::BadEncoding => "x509: malformed certificate".to_owned(),
-        other => format!("x509: {other}"),
     }
 }
 
@@ -106,13 +86,13 @@ pub(crate) fn of_alert(alert: AlertDescription) -> String {
     text.to_owned()
 }
 
-fn of_unix(time: UnixTime) -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_secs(time.as_secs())
-}
-
-/// RFC 3339, whole seconds, UTC.
+/// Formats a time as RFC 3339 in UTC, with whole seconds.
 pub fn time(time: SystemTime) -> String {
     let seconds = time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |d| d.as_secs());
-    let stamp = i64::try_from(seconds).ok().and_then(|s| jiff::Timestamp::from_second(s).ok());
-    stamp.unwrap_or(jiff::Timestamp::MAX).to_string()
+    rfc3339(i64::try_from(seconds).unwrap_or(i64::MAX))
+}
+
+/// Formats seconds since the Unix epoch as RFC 3339 in UTC.
+pub(crate) fn rfc3339(seconds: i64) -> String {
+    format!("{}Z", EPOCH.saturating_add(SignedDuration::from_secs(seconds)))
 }

@@ -105,7 +105,6 @@ async fn an_authority_for_servers_vouches_for_no_client() {
     ] {
         let (root, root_signs) = signer("root", root, None);
         let (between, between_signs) = signer("between", between, Some(&root_signs));
-        // One that webpki judges, and one that may sign others, which it leaves to us.
         for is_ca in [IsCa::NoCa, IsCa::Ca(BasicConstraints::Unconstrained)] {
             let mut params = CertificateParams::default();
             params.distinguished_name.push(DnType::CommonName, "client");
@@ -185,6 +184,71 @@ async fn an_authority_that_has_ended_vouches_for_nobody() {
         let outcome = shows_itself(&folder, issuer, "", &trusted).await;
         assert_eq!(outcome.is_ok(), is_let_in, "{outcome:?}");
     }
+}
+
+/// Returns settings that present the self-signed pair `name` and trust only its certificate.
+fn self_signed(name: &str) -> Settings {
+    Settings { trusted_ca: testdata(&format!("{name}.crt")), ..pair(name) }
+}
+
+#[tokio::test]
+async fn every_key_type_completes_a_mutual_handshake() {
+    for name in ["rsa1024", "p521", "ed25519"] {
+        for version in [Version::Tls12, Version::Tls13] {
+            let server = Live::open(Settings { max: Some(version), ..self_signed(name) }).unwrap();
+            let names = shake(&server, self_signed(name)).await.unwrap_or_else(|e| panic!("{name} {version:?}: {e}"));
+            assert_eq!(names.unwrap().common_name, "root");
+        }
+    }
+}
+
+/// A client that presents a trusted certificate, but signs the handshake with another key.
+#[tokio::test]
+async fn a_certificate_without_its_key_is_rejected() {
+    use rustls::pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _};
+    for version in rustls::ALL_VERSIONS {
+        let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+        let key = provider.key_provider.load_private_key(PrivateKeyDer::from_pem_file(testdata("server.key")).unwrap());
+        let chain = vec![CertificateDer::from_pem_file(testdata("one.crt")).unwrap()];
+        let stolen = rustls::sign::SingleCertAndKey::from(rustls::sign::CertifiedKey::new(chain, key.unwrap()));
+        let mut roots = rustls::RootCertStore::empty();
+        roots.add(CertificateDer::from_pem_file(testdata("ca.crt")).unwrap()).unwrap();
+        let config = rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(&[version]).unwrap();
+        let config = config.with_root_certificates(roots).with_client_cert_resolver(Arc::new(stolen));
+        let connector = tokio_rustls::TlsConnector::from(Arc::new(config));
+        let server = Server::new(Live::open(pair("server")).unwrap(), &[]).unwrap();
+        let (ours, theirs) = tokio::io::duplex(1 << 16);
+        let (pace, name) = (Pace::default(), "localhost".try_into().unwrap());
+        let (taken, _client) = tokio::join!(server.handshake(ours, &pace), connector.connect(name, theirs));
+        let error = taken.unwrap_err().error;
+        assert!(error.starts_with("tls: invalid signature by the client certificate"), "{version:?}: {error}");
+    }
+}
+
+#[test]
+fn unsupported_keys_are_refused_when_loaded() {
+    for (key, cause) in [
+        ("rsa768.key", "768-bit keys are insecure"),
+        ("three-primes.key", "more than two primes"),
+        ("p224.key", "expected an unencrypted RSA, ECDSA (P-256, P-384, P-521) or Ed25519 key"),
+        ("ca.crt", "found a certificate rather than a key"),
+    ] {
+        let error = Live::open(Settings { key: testdata(key), ..pair("server") }).unwrap_err();
+        assert!(error.contains(cause) && error.contains(key), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn an_empty_ca_file_is_an_error_only_where_it_is_needed() {
+    let folder = Folder::new();
+    let empty = Settings { trusted_ca: folder.write("empty", ""), ..pair("one") };
+    let trusted_ca = folder.put("ca.crt", "ca");
+    let server = Live::open(Settings { trusted_ca, ..pair("server") }).unwrap();
+    assert!(shake(&server, empty.clone()).await.unwrap_err().contains("failed to find any PEM data"));
+    // The server keeps its CA while the file is being rewritten.
+    folder.write("ca", "");
+    shake(&server, Settings { skip_verify: true, ..empty }).await.unwrap();
+    assert_eq!((server.reloads(), server.failures()), (0, 1));
 }
 
 #[tokio::test]

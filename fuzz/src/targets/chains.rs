@@ -1,12 +1,12 @@
 //! What somebody who is not known yet shows in a TLS handshake: a chain of certificates.
 //!
 //! Those of `corpus/chain` were made with OpenSSL 3.0 for this target, of P-256 keys that nobody has; they end in 2126.
-//! Each of the leaves is one that webpki leaves to `tls/path.rs`: of version 1, for any purpose, or an authority itself.
+//! The leaves are unusual but valid: one has version 1, one is for any purpose, and one is itself a CA.
 
 use super::EMPTY;
 use crate::Target;
 use std::sync::LazyLock;
-use tls::decoders::Doorkeeper;
+use tls::decoders::ChainVerifier;
 
 const ROOT: &[u8] = include_bytes!("../../corpus/chain/root.der");
 const BETWEEN: &[u8] = include_bytes!("../../corpus/chain/between.der");
@@ -20,18 +20,19 @@ const NOW_S: u64 = 1_800_000_000;
 pub const CHAINS: Target = Target {
     name: "certificate-chains",
     covers: &[
-        "tls/path.rs::of",
-        "tls/path.rs::constraints",
-        "tls/path.rs::purposes",
-        "tls/path.rs::is_understood",
-        "tls/path.rs::may_sign",
-        "tls/path.rs::content",
-        "tls/verify.rs::is_valid_for",
+        "tls/verify.rs::parse",
+        "tls/keys/mod.rs::parse_spki",
+        "tls/x509/certificate.rs::decode_string",
+        "tls/x509/extensions.rs::parse",
+        "tls/x509/constraints.rs::parse",
+        "tls/x509/uri.rs::parse",
     ],
     corpus: || {
         let chains: [&[&[u8]]; 5] =
             [&[VERSION_1], &[ANY_PURPOSE], &[AUTHORITY, BETWEEN], &[ROOT], &[AUTHORITY, VERSION_1, ROOT, BETWEEN]];
-        chains.iter().map(|chain| shown(chain)).collect()
+        // This one has name constraints, policies and every form of alternative name.
+        let extensions = shown(&[include_bytes!("../../corpus/chain/extensions.der")]);
+        chains.iter().map(|chain| shown(chain)).chain([extensions]).collect()
     },
     run: judge,
     ..EMPTY
@@ -56,11 +57,10 @@ fn next<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 fn judge(mut input: &[u8]) -> bool {
-    static DOORKEEPER: LazyLock<Doorkeeper> =
-        LazyLock::new(|| Doorkeeper::new(ROOT).expect("an authority that can be trusted"));
+    static VERIFIER: LazyLock<ChainVerifier> = LazyLock::new(|| ChainVerifier::new(ROOT).expect("a valid CA"));
     let Some(leaf) = next(&mut input) else { return false };
     let others: Vec<_> = std::iter::from_fn(|| next(&mut input)).collect();
-    let is_let_in = DOORKEEPER.judge(leaf, &others, NOW_S).contains(&true);
+    let is_let_in = VERIFIER.accepts(leaf, &others, NOW_S).contains(&true);
     let known = [ROOT, BETWEEN, ANY_PURPOSE, AUTHORITY, VERSION_1];
     let is_known = || known.iter().any(|der| leaf.windows(signed(der).len()).any(|part| part == signed(der)));
     assert!(!is_let_in || is_known(), "somebody whom no authority has signed is let in");

@@ -267,12 +267,19 @@ fn dns_corpus() -> Vec<Vec<u8>> {
 
 pub const CERTIFICATES: Target = Target {
     name: "certificates",
-    covers: &["tls/x509.rs::look", "tls/x509.rs::alternatives", "tls/x509.rs::parse", "tls/x509.rs::add"],
+    covers: &[
+        "tls/x509/certificate.rs::parse",
+        "tls/x509/crl.rs::parse",
+        "tls/pem.rs::blocks",
+        "tls/material.rs::parse",
+        "tls/keys/mod.rs::parse",
+    ],
     corpus: || {
         vec![
             include_bytes!("../../corpus/certificate.der").to_vec(),
             include_bytes!("../../corpus/revoked.der").to_vec(),
             include_bytes!("../../corpus/revoked.pem").to_vec(),
+            include_bytes!("../../../crates/tls/tests/testdata/ca.crt").to_vec(),
         ]
     },
     run: |input| {
@@ -280,7 +287,9 @@ pub const CERTIFICATES: Target = Target {
         assert!(names.is_none_or(|names| names <= input.len()));
         let revoked = tls::decoders::count_revoked(input);
         assert!(revoked.is_none_or(|revoked| revoked <= input.len()));
-        names.is_some() || revoked.is_some()
+        let is_key =
+            tls::keys::PublicKey::parse(input).is_ok() | matches!(tls::keys::RsaPrivateKey::parse(input), Ok(Some(_)));
+        names.is_some() | revoked.is_some() | is_key | tls::decoders::is_bundle(input)
     },
     ..EMPTY
 };

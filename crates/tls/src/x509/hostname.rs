@@ -1,0 +1,78 @@
+//! Host name matching, following Go's `Certificate.VerifyHostname`.
+//!
+//! Only subject alternative names count. A wildcard must be the whole first label and matches exactly one label. There is
+//! no minimum number of labels after it, so `*.etcd` matches `etcd-2.etcd`.
+
+use super::{Certificate, Names};
+use std::net::IpAddr;
+
+/// From this many names on, an error gives their number instead of listing them.
+const LISTED_MAX: usize = 100;
+
+impl Certificate {
+    /// Checks that the certificate is valid for `host`, a DNS name or an IP address with optional brackets.
+    ///
+    /// # Errors
+    /// Returns Go's message.
+    pub fn verify_hostname(&self, host: &str) -> Result<(), String> {
+        let names = self.names();
+        let unbracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+        let (host, is_valid) = match unbracketed.parse::<IpAddr>() {
+            Ok(ip) => (unbracketed, names.ips.contains(&ip.to_canonical())),
+            Err(_) => (host, names.dns.iter().any(|pattern| matches(pattern, host))),
+        };
+        if is_valid {
+            Ok(())
+        } else if self.extensions.alt_names.is_none() && labels_match(&names.common_name, host) {
+            Err("x509: certificate relies on legacy Common Name field, use SANs instead".into())
+        } else {
+            Err(names.mismatch(host))
+        }
+    }
+}
+
+impl Names {
+    /// Returns Go's message for a host that is not among these names.
+    pub(crate) fn mismatch(&self, host: &str) -> String {
+        let is_ip = host.parse::<IpAddr>().is_ok();
+        let (valid, kind) = match is_ip {
+            true => (self.ips.iter().map(IpAddr::to_string).collect(), "IP SANs"),
+            false => (self.dns.clone(), "names"),
+        };
+        match (valid.len(), valid.join(", ").as_str()) {
+            (0, _) if is_ip => {
+                format!("x509: cannot validate certificate for {host} because it doesn't contain any IP SANs")
+            }
+            (_, "") => format!("x509: certificate is not valid for any names, but wanted to match {host}"),
+            (count @ LISTED_MAX.., _) => {
+                format!("x509: certificate is valid for {count} {kind}, but none matched {host}")
+            }
+            (_, list) => format!("x509: certificate is valid for {list}, not {host}"),
+        }
+    }
+}
+
+/// Names that are not well-formed host names are compared literally.
+fn matches(pattern: &str, host: &str) -> bool {
+    if is_hostname(pattern.strip_prefix("*.").unwrap_or(pattern)) && is_hostname(host.strip_suffix('.').unwrap_or(host))
+    {
+        labels_match(pattern, host)
+    } else {
+        !matches!(host, "" | ".") && pattern.eq_ignore_ascii_case(host)
+    }
+}
+
+fn labels_match(pattern: &str, host: &str) -> bool {
+    let host = host.strip_suffix('.').unwrap_or(host);
+    match pattern.strip_prefix('*').filter(|parent| parent.is_empty() || parent.starts_with('.')) {
+        Some(parent) => parent.eq_ignore_ascii_case(host.find('.').map_or("", |dot| &host[dot..])),
+        None => !pattern.is_empty() && pattern.eq_ignore_ascii_case(host),
+    }
+}
+
+fn is_hostname(name: &str) -> bool {
+    name.split('.').all(|label| {
+        let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+        !label.is_empty() && !label.starts_with('-') && label.bytes().all(is_allowed)
+    })
+}
