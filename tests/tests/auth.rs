@@ -423,10 +423,11 @@ fn key(name: &str) -> String {
 async fn signed_tokens_are_good_on_either_side() {
     let Some(reference) = Reference::find() else { return };
     let pairs = [
-        ("RS256", "rsa.key", "rsa.pub"),
+        ("RS256", "rsa.key", "rsa.crt"),
+        ("RS384", "rsa1024.key", "rsa1024.crt"),
         ("RS512", "rsa8.key", "rsa.pub"),
         ("PS384", "rsa.key", "rsa.pub"),
-        ("ES256", "ec256.key", "ec256.pub"),
+        ("ES256", "ec256.key", "ec256.crt"),
         ("ES384", "ec384.key", "ec384.pub"),
         ("ES512", "ec521.key", "ec521.pub"),
         ("EdDSA", "ed.key", "ed.pub"),

@@ -1,16 +1,16 @@
 //! Signed tokens (JSON Web Tokens, RFC 7519), as etcd makes and reads them with golang-jwt: claims `username`,
 //! `revision` and `exp`; one method of signing, fixed by the configuration; no leeway.
 
-use super::keys::pem;
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
-use aws_lc_rs::signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, ParsedPublicKey, RsaKeyPair};
+use aws_lc_rs::signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, ParsedPublicKey};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use serde_json::{Value, json};
 use server::access::User;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use tls::keys::{Hash, PublicKey, RsaPrivateKey, Scheme};
 use tracing::warn;
 
 /// Nanoseconds a token lives when no `ttl` is given (etcd `DefaultTTL`).
@@ -28,18 +28,18 @@ struct Method {
 #[derive(Clone, Copy)]
 enum Kind {
     Hmac(hmac::Algorithm),
-    Rsa(&'static signature::RsaSignatureEncoding, &'static signature::RsaParameters),
+    Rsa(Scheme),
     Ec(&'static signature::EcdsaSigningAlgorithm, &'static signature::EcdsaVerificationAlgorithm),
     Ed,
 }
 
 const METHODS: &[Method] = &[
-    Method { name: "RS256", kind: Kind::Rsa(&signature::RSA_PKCS1_SHA256, &signature::RSA_PKCS1_2048_8192_SHA256) },
-    Method { name: "RS384", kind: Kind::Rsa(&signature::RSA_PKCS1_SHA384, &signature::RSA_PKCS1_2048_8192_SHA384) },
-    Method { name: "RS512", kind: Kind::Rsa(&signature::RSA_PKCS1_SHA512, &signature::RSA_PKCS1_2048_8192_SHA512) },
-    Method { name: "PS256", kind: Kind::Rsa(&signature::RSA_PSS_SHA256, &signature::RSA_PSS_2048_8192_SHA256) },
-    Method { name: "PS384", kind: Kind::Rsa(&signature::RSA_PSS_SHA384, &signature::RSA_PSS_2048_8192_SHA384) },
-    Method { name: "PS512", kind: Kind::Rsa(&signature::RSA_PSS_SHA512, &signature::RSA_PSS_2048_8192_SHA512) },
+    Method { name: "RS256", kind: Kind::Rsa(Scheme::RsaPkcs1(Hash::Sha256)) },
+    Method { name: "RS384", kind: Kind::Rsa(Scheme::RsaPkcs1(Hash::Sha384)) },
+    Method { name: "RS512", kind: Kind::Rsa(Scheme::RsaPkcs1(Hash::Sha512)) },
+    Method { name: "PS256", kind: Kind::Rsa(Scheme::RsaPss(Hash::Sha256)) },
+    Method { name: "PS384", kind: Kind::Rsa(Scheme::RsaPss(Hash::Sha384)) },
+    Method { name: "PS512", kind: Kind::Rsa(Scheme::RsaPss(Hash::Sha512)) },
     Method {
         name: "ES256",
         kind: Kind::Ec(&signature::ECDSA_P256_SHA256_FIXED_SIGNING, &signature::ECDSA_P256_SHA256_FIXED),
@@ -61,7 +61,7 @@ const METHODS: &[Method] = &[
 /// What signs.
 enum Signer {
     Hmac(Arc<hmac::Key>),
-    Rsa(RsaKeyPair, &'static signature::RsaSignatureEncoding),
+    Rsa(RsaPrivateKey, Scheme),
     Ec(EcdsaKeyPair),
     Ed(Ed25519KeyPair),
 }
@@ -69,7 +69,9 @@ enum Signer {
 /// What verifies.
 enum Verifier {
     Hmac(Arc<hmac::Key>),
-    Public(ParsedPublicKey),
+    Rsa(PublicKey, Scheme),
+    /// ECDSA or Ed25519.
+    Curve(ParsedPublicKey),
 }
 
 /// Makes and reads signed tokens.
@@ -98,7 +100,7 @@ impl Jwt {
         };
         let given = |name: &str| options.get(name).copied().filter(|value| !value.is_empty());
         let ttl = given("ttl").map_or(Ok(TTL_DEFAULT_NS), go::parse_duration).map_err(|e| invalid(&e))?;
-        let read = |path: &str| std::fs::read(path).map_err(|e| invalid(&format!("{path}: {e}")));
+        let read = |path: &str| tls::read_file(path).map_err(|e| invalid(&e));
         let public = given("pub-key").map(read).transpose()?.filter(|key| !key.is_empty());
         let private = given("priv-key").map(read).transpose()?.filter(|key| !key.is_empty());
         let method = given("sign-method").and_then(|name| METHODS.iter().find(|method| method.name == name));
@@ -189,37 +191,53 @@ fn in_time(claims: &serde_json::Map<String, Value>, now_s: i64) -> Option<()> {
     (!expired && !early).then_some(())
 }
 
-fn signer(kind: Kind, key: &[u8]) -> Result<Signer, String> {
-    if let Kind::Hmac(algorithm) = kind {
-        return Ok(Signer::Hmac(Arc::new(hmac::Key::new(algorithm, key))));
-    }
-    let (label, der) = pem(key)?;
-    let refused = |e: aws_lc_rs::error::KeyRejected| format!("auth: the private key is no good: {e}");
-    match kind {
-        Kind::Rsa(encoding, _) => {
-            let pair = if label.starts_with("RSA") { RsaKeyPair::from_der(&der) } else { RsaKeyPair::from_pkcs8(&der) };
-            Ok(Signer::Rsa(pair.map_err(refused)?, encoding))
-        }
-        Kind::Ec(algorithm, _) => EcdsaKeyPair::from_private_key_der(algorithm, &der).map(Signer::Ec).map_err(refused),
-        Kind::Ed | Kind::Hmac(_) => Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der).map(Signer::Ed).map_err(refused),
-    }
+/// Returns the contents of the first PEM block. Like golang-jwt, callers ignore its label and try each form of key.
+fn pem(text: &[u8]) -> Result<Vec<u8>, String> {
+    let block = tls::pem::blocks(text).next();
+    block.map(|block| block.der).ok_or_else(|| "invalid key: Key must be a PEM encoded PKCS1 or PKCS8 key".into())
 }
 
+/// Loads `priv-key`: an HMAC secret, or a PEM key in PKCS #1, PKCS #8 or SEC 1 form.
+fn signer(kind: Kind, key: &[u8]) -> Result<Signer, String> {
+    let signer = match kind {
+        Kind::Hmac(algorithm) => Ok(Signer::Hmac(Arc::new(hmac::Key::new(algorithm, key)))),
+        Kind::Rsa(scheme) => RsaPrivateKey::parse(&pem(key)?)
+            .and_then(|key| Ok(Signer::Rsa(key.ok_or("key is not a valid RSA private key")?, scheme))),
+        Kind::Ec(algorithm, _) => {
+            EcdsaKeyPair::from_private_key_der(algorithm, &pem(key)?).map(Signer::Ec).map_err(|e| e.to_string())
+        }
+        Kind::Ed => Ed25519KeyPair::from_pkcs8_maybe_unchecked(&pem(key)?).map(Signer::Ed).map_err(|e| e.to_string()),
+    };
+    signer.map_err(|e| format!("auth: priv-key cannot be used with this sign-method: {e}"))
+}
+
+/// Loads `pub-key`: a PEM `SubjectPublicKeyInfo`, certificate or PKCS #1 public key.
 fn public_key(kind: Kind, key: &[u8]) -> Result<Verifier, String> {
     match kind {
-        // Of these the private key is the only one.
+        // HMAC has no public key.
         Kind::Hmac(_) => Err(MISSING_KEY.into()),
-        _ => parsed(kind, &pem(key)?.1),
+        _ => parsed(kind, PublicKey::parse(&pem(key)?).map_err(unusable_public_key)?.spki()),
     }
 }
 
+/// Makes a verifier from a DER `SubjectPublicKeyInfo` or the raw form of an elliptic curve key.
 fn parsed(kind: Kind, key: &[u8]) -> Result<Verifier, String> {
-    let key = match kind {
-        Kind::Rsa(_, algorithm) => ParsedPublicKey::new(algorithm, key),
-        Kind::Ec(_, algorithm) => ParsedPublicKey::new(algorithm, key),
-        Kind::Ed | Kind::Hmac(_) => ParsedPublicKey::new(&signature::ED25519, key),
-    };
-    key.map(Verifier::Public).map_err(|e| format!("auth: the public key is no good: {e}"))
+    let curve = |algorithm| ParsedPublicKey::new(algorithm, key).map(Verifier::Curve).map_err(unusable_public_key);
+    match kind {
+        Kind::Rsa(scheme) => {
+            let key = PublicKey::parse(key).map_err(unusable_public_key)?;
+            key.check_scheme(scheme).map_err(unusable_public_key)?;
+            // golang-jwt signs with a salt as long as the hash, but accepts any length.
+            let scheme = if let Scheme::RsaPss(hash) = scheme { Scheme::RsaPssAnySalt(hash) } else { scheme };
+            Ok(Verifier::Rsa(key, scheme))
+        }
+        Kind::Ec(_, algorithm) => curve(algorithm as &dyn signature::VerificationAlgorithm),
+        Kind::Ed | Kind::Hmac(_) => curve(&signature::ED25519),
+    }
+}
+
+fn unusable_public_key(cause: impl std::fmt::Display) -> String {
+    format!("auth: pub-key cannot be used with this sign-method: {cause}")
 }
 
 impl Signer {
@@ -227,10 +245,8 @@ impl Signer {
         let failed = |_| "auth: the private key does not sign".to_owned();
         Ok(match self {
             Signer::Hmac(key) => hmac::sign(key, message).as_ref().to_vec(),
-            Signer::Rsa(pair, encoding) => {
-                let mut signature = vec![0; pair.public_modulus_len()];
-                pair.sign(*encoding, &SystemRandom::new(), message, &mut signature).map_err(failed)?;
-                signature
+            Signer::Rsa(key, scheme) => {
+                key.sign(*scheme, message).ok_or("auth: priv-key is too small for this sign-method")?
             }
             Signer::Ec(pair) => pair.sign(&SystemRandom::new(), message).map_err(failed)?.as_ref().to_vec(),
             Signer::Ed(pair) => pair.sign(message).as_ref().to_vec(),
@@ -241,7 +257,7 @@ impl Signer {
     fn verifier(&self, kind: Kind) -> Result<Verifier, String> {
         match self {
             Signer::Hmac(key) => Ok(Verifier::Hmac(key.clone())),
-            Signer::Rsa(pair, _) => parsed(kind, pair.public_key().as_ref()),
+            Signer::Rsa(key, _) => parsed(kind, key.public_key().spki()),
             Signer::Ec(pair) => parsed(kind, pair.public_key().as_ref()),
             Signer::Ed(pair) => parsed(kind, pair.public_key().as_ref()),
         }
@@ -252,7 +268,8 @@ impl Verifier {
     fn verifies(&self, message: &[u8], signature: &[u8]) -> bool {
         match self {
             Verifier::Hmac(key) => hmac::verify(key, message, signature).is_ok(),
-            Verifier::Public(key) => key.verify_sig(message, signature).is_ok(),
+            Verifier::Rsa(key, scheme) => key.verify(*scheme, message, signature).is_ok(),
+            Verifier::Curve(key) => key.verify_sig(message, signature).is_ok(),
         }
     }
 }
@@ -275,7 +292,12 @@ mod tests {
         Jwt::new(&options)
     }
 
-    const KEYS: [(&str, &str, Option<&str>); 14] = [
+    const KEYS: [(&str, &str, Option<&str>); 19] = [
+        ("RS256", "rsa.key", Some("rsa.crt")),
+        ("RS256", "rsa.key", Some("rsa1.pub")),
+        ("RS384", "rsa1024.key", Some("rsa1024.crt")),
+        ("PS256", "rsa1024.key", Some("rsa1024.crt")),
+        ("ES256", "ec256.key", Some("ec256.crt")),
         ("RS256", "rsa.key", Some("rsa.pub")),
         ("RS256", "rsa8.key", Some("rsa.pub")),
         ("RS384", "rsa.key", Some("rsa.pub")),
@@ -368,6 +390,29 @@ mod tests {
         let verifier = parsed(Kind::Ed, other.public_key().as_ref()).unwrap();
         let pair = Jwt { verifier, ..jwt("EdDSA", Some("ed.key"), None).unwrap() };
         assert_eq!(pair.check_pair().err().as_deref(), Some(KEY_MISMATCH));
+    }
+
+    #[test]
+    fn unusable_rsa_keys_are_refused_with_the_cause() {
+        for (method, private, public, cause) in [
+            ("RS256", Some("rsa768.key"), None, "768-bit keys are insecure"),
+            ("PS512", Some("rsa1024.key"), None, "too small"),
+            ("RS256", Some("ec256.key"), None, "not a valid RSA private key"),
+            ("RS256", None, Some("ec256.crt"), "*ecdsa.PublicKey"),
+            ("RS256", Some("rsa.key"), Some("rsa1024.crt"), KEY_MISMATCH),
+            ("RS256", Some("hmac.key"), None, "must be a PEM encoded"),
+        ] {
+            let error = jwt(method, private, public).err().unwrap();
+            assert!(error.contains(cause), "{error}");
+        }
+    }
+
+    /// The token was signed by `openssl dgst -sigopt rsa_pss_saltlen:max`, as golang-jwt did before version 4.
+    #[test]
+    fn pss_signatures_may_have_any_salt_length() {
+        let token = std::fs::read_to_string(file("max-salt.token")).unwrap();
+        let user = jwt("PS256", None, Some("rsa1024.crt")).unwrap().user(token.trim(), NOW);
+        assert_eq!(user, Some(User { name: "root".into(), revision: Some(1), login_revision: Some(1) }));
     }
 
     #[test]

@@ -9,7 +9,6 @@
 //! Passwords get no further than the pool, which is bounded: a flood of them delays only one another.
 
 mod jwt;
-mod keys;
 mod login;
 mod passwords;
 mod provider;
