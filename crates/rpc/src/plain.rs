@@ -17,7 +17,7 @@ use http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, HOST,
     LOCATION, ORIGIN, SEC_WEBSOCKET_VERSION, X_CONTENT_TYPE_OPTIONS,
 };
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use hyper::body::Incoming;
 use std::sync::Arc;
 
@@ -101,7 +101,16 @@ pub(crate) async fn plain<M: Member>(
     request: Request<Incoming>,
 ) -> Response<Body> {
     let path = unescape(request.uri().path(), false).unwrap_or_else(|| request.uri().path().to_owned());
+    if request.version() == Version::HTTP_2 && !visitor.is_encrypted {
+        return error(
+            StatusCode::HTTP_VERSION_NOT_SUPPORTED,
+            "this port serves HTTP/1; gRPC is on --listen-client-urls",
+        );
+    }
     if offer == Offer::Metrics {
+        if let Some(location) = canonical_location(request.uri()) {
+            return redirect(request.method(), location);
+        }
         return match observed(&port, &path, &request).await {
             Some(response) => response,
             None => not_found(),
@@ -124,9 +133,14 @@ pub(crate) async fn plain<M: Member>(
         return error(StatusCode::BAD_REQUEST, PASSED_OVER);
     }
     let origin = port.web.shared_with(request.headers());
-    let mut response = match *request.method() {
-        Method::OPTIONS => Response::new(Body::Empty),
-        _ => answered(port, path, request).await,
+    let mut response = if request.method() == Method::OPTIONS {
+        Response::new(Body::Empty)
+    } else if let Some(location) = canonical_location(request.uri()) {
+        let response = redirect(request.method(), location);
+        Source::Http(request.into_body()).spend().await;
+        response
+    } else {
+        answered(port, path, request).await
     };
     if let Some(origin) = origin {
         let fields = response.headers_mut();
@@ -183,15 +197,47 @@ fn version<M: Member>(member: &M) -> Response<Body> {
 
 /// Go's mux sends whoever asks for a folder by its bare name to the folder.
 pub(crate) fn below(method: &Method, folder: &'static str) -> Response<Body> {
+    redirect(method, HeaderValue::from_static(folder))
+}
+
+/// Returns where Go's `ServeMux` redirects a path with empty, `.` or `..` segments, or `None` if the path has none.
+/// Clients produce such paths by appending `/v3/...` to an endpoint that ends with a slash.
+fn canonical_location(uri: &Uri) -> Option<HeaderValue> {
+    let path = uri.path();
+    if !path.contains("//") && !path.contains("/.") {
+        return None;
+    }
+    let mut segments = Vec::new();
+    for segment in path.split('/') {
+        match segment {
+            "" | "." => {}
+            ".." => drop(segments.pop()),
+            _ => segments.push(segment),
+        }
+    }
+    if path.ends_with('/') {
+        segments.push("");
+    }
+    let clean = Some(format!("/{}", segments.join("/"))).filter(|clean| clean != path)?;
+    // Browsers read a leading `/\` as the start of another host's URL.
+    let clean = clean.replace('\\', "%5C");
+    HeaderValue::try_from(uri.query().map_or_else(|| clean.clone(), |query| format!("{clean}?{query}"))).ok()
+}
+
+/// Responds as Go's `http.Redirect` does with status 307.
+fn redirect(method: &Method, location: HeaderValue) -> Response<Body> {
     let mut response = match *method {
         Method::GET | Method::HEAD => {
             let html = HeaderValue::from_static("text/html; charset=utf-8");
-            answer(StatusCode::TEMPORARY_REDIRECT, html, format!("<a href=\"{folder}\">Temporary Redirect</a>.\n\n"))
+            let escapes = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&#34;"), ('\'', "&#39;")];
+            let link = String::from_utf8_lossy(location.as_bytes()).into_owned();
+            let link = escapes.into_iter().fold(link, |link, (from, to)| link.replace(from, to));
+            answer(StatusCode::TEMPORARY_REDIRECT, html, format!("<a href=\"{link}\">Temporary Redirect</a>.\n\n"))
         }
         _ => Response::new(Body::Empty),
     };
     *response.status_mut() = StatusCode::TEMPORARY_REDIRECT;
-    response.headers_mut().insert(LOCATION, HeaderValue::from_static(folder));
+    response.headers_mut().insert(LOCATION, location);
     response
 }
 
@@ -274,6 +320,18 @@ mod tests {
         {
             assert_eq!(host_name(given), name);
         }
+    }
+
+    #[test]
+    fn unclean_paths_are_redirected_within_the_host() {
+        let location = |uri| canonical_location(&Uri::from_static(uri));
+        for (uri, clean) in
+            [("//v3/kv/range", "/v3/kv/range"), ("/a/.././b//?x=//", "/b/?x=//"), ("/..", "/"), ("//", "/")]
+        {
+            assert_eq!(location(uri).unwrap(), clean);
+        }
+        assert_eq!(location("//\\example.com").unwrap(), "/%5Cexample.com");
+        assert_eq!(location("/.well-known/"), None);
     }
 
     #[test]

@@ -348,9 +348,18 @@ impl<M: Member> Server<M> {
         let (stream, cork) = tls::cork(stream);
         let stream = Policed::new(stream, min_time, visitor.remote.as_deref().copied()).holding(slot);
         let builder = self.builders.of(offer, visitor.is_encrypted);
-        let door = Door { port: self.port, offer, visitor };
-        let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), door);
-        if let Err(e) = cork.around(watcher.watch(connection.into_owned())).await {
+        let service = Door { port: self.port, offer, visitor };
+        let io = TokioIo::new(stream);
+        // hyper-util ignores `http1_only` and `http2_only` when upgrades are enabled. Only the gateway needs upgrades.
+        let outcome = match offer {
+            Offer::Grpc | Offer::Metrics => {
+                cork.around(watcher.watch(builder.serve_connection(io, service).into_owned())).await
+            }
+            Offer::All | Offer::Http => {
+                cork.around(watcher.watch(builder.serve_connection_with_upgrades(io, service).into_owned())).await
+            }
+        };
+        if let Err(e) = outcome {
             tracing::debug!(error = %e, "client connection ended");
         }
     }

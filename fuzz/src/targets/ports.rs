@@ -235,6 +235,8 @@ pub const GATEWAY_JSON: Target = Target {
     name: "gateway-json",
     covers: &[
         "rpc/gateway/json.rs::decode_request",
+        "rpc/gateway/json.rs::transcode",
+        "rpc/gateway/spelling.rs::respell",
         "rpc/gateway/json.rs::encode_answer",
         "rpc/gateway/mod.rs::decoded",
         "rpc/gateway/values.rs::scan",

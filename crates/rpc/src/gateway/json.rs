@@ -34,6 +34,13 @@ pub(crate) fn decode_request(kind: &MessageDescriptor, json: &[u8]) -> Result<By
     if depth(json) > DEPTH_MAX {
         return Err(format!("JSON is nested more than {DEPTH_MAX} levels deep; send this request over gRPC"));
     }
+    transcode(kind, json).or_else(|error| match super::spelling::normalize(kind, json) {
+        Some(json) => transcode(kind, &json),
+        None => Err(error),
+    })
+}
+
+fn transcode(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, String> {
     let mut parser = serde_json::Deserializer::from_slice(json);
     parser.disable_recursion_limit();
     let lenient = DeserializeOptions::new().deny_unknown_fields(false);
@@ -167,12 +174,25 @@ mod tests {
             r#"{"key":"+/8=","range_end":"YQ==","limit":"3","sort_order":"DESCEND","keys_only":true}"#,
             r#"{"key":"-_8","rangeEnd":"YQ","limit":3,"sortOrder":2,"keysOnly":true,"unknown":[{"x":null}]}"#,
             r#" {"key":"+/8","range_end":"YQ","limit":3e0,"sort_order":2,"keys_only":true,"revision":null} "#,
+            r#"{"x":{"key":"\"}"},"key":"+/8\n","rangeEnd" : "Y\r\nQ","limit":"0.3e1","sort_order":2,"keys_only":true}"#,
         ] {
             assert_eq!(range(json), expected, "{json}");
         }
         assert_eq!(range(r#"{"sort_order":"SIDEWAYS"}"#), pb::RangeRequest::default());
         for bad in ["", "[]", "{", r#"{"key":1}"#, r#"{"limit":"x"}"#, r#"{"limit":1.5}"#, r#"{"key":"*"}"#, "{}x"] {
             assert!(request("/etcdserverpb.KV/Range", bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn only_bytes_and_integers_are_respelled() {
+        let put = |key| format!(r#"{{"request_put":{{"key":"{key}","lease":"7.0"}}}}"#);
+        let txn = |a, b| request("/etcdserverpb.KV/Txn", &format!(r#"{{"success":[{},{}]}}"#, put(a), put(b))).unwrap();
+        assert_eq!(txn(r"Zm9v\n", r"YmFy\n"), txn("Zm9v", "YmFy"));
+        let grant = request("/etcdserverpb.Auth/RoleGrantPermission", r#"{"name":"1.0\n","perm":{"key":"Zm9v\n"}}"#);
+        assert_eq!(pb::AuthRoleGrantPermissionRequest::decode(grant.unwrap()).unwrap().name, "1.0\n");
+        for inexact in [r#"{"limit":"1.5"}"#, r#"{"limit":"9007199254740993.0"}"#] {
+            assert!(request("/etcdserverpb.KV/Range", inexact).is_err(), "{inexact}");
         }
     }
 

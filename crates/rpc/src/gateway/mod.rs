@@ -12,6 +12,7 @@ mod error;
 mod json;
 mod routes;
 mod source;
+mod spelling;
 mod values;
 mod websocket;
 
