@@ -7,6 +7,7 @@ use oxetcd_tests::places::{count, our_etcd};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
 use oxetcd_tests::{ask, web};
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -89,6 +90,8 @@ async fn comes_back(flags: &[&str], keys: u64, missed: u64) -> f64 {
     println!("{keys} keys, {missed} missed: there after {:.1?}; puts, their p99 and longest wait", began.elapsed());
     println!("{before:.1?} before, {meanwhile:.1?} meanwhile");
     seats.agree().await;
+    let backend = seats.server(follower).launch().data_dir.join("member/snap/db");
+    assert_eq!(std::fs::metadata(backend).expect("the backend exists").mode() & 0o777, 0o600);
     let page = web::send(&seats.server(follower).client_address(), "GET", "/metrics", &[], "").body;
     let received = page.lines().filter(|line| line.starts_with("etcd_network_snapshot_receive_success{"));
     received.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()

@@ -7,6 +7,7 @@ use rpc::peer::ImageSink;
 use server::member::image_name;
 use std::fs::File;
 use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -34,7 +35,9 @@ impl Incoming {
     /// The folder takes no file.
     pub fn create(folder: &Path, index: u64) -> io::Result<Incoming> {
         let temporary = folder.join(format!("tmp.{index}.{}", RECEIVED.fetch_add(1, Ordering::Relaxed)));
-        let file = File::create(&temporary).map_err(failed("create", &temporary))?;
+        // The file becomes the backend, which holds every key and the password hashes.
+        let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary);
+        let file = file.map_err(failed("create", &temporary))?;
         let path = folder.join(image_name(index));
         Ok(Incoming { index, file, temporary, path, begun: Instant::now(), unsynced: 0 })
     }

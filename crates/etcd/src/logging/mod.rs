@@ -209,7 +209,8 @@ fn sink(output: &str, rotation: Option<&Rotation>) -> Result<Box<dyn Write + Sen
     if let Some(rotation) = rotation {
         return Ok(Box::new(Rotating::open(path.as_ref(), rotation.clone()).map_err(failed)?));
     }
-    let file = OpenOptions::new().create(true).append(true).mode(0o600).open(path);
+    // As in zap, only the umask restricts the mode, so that a log shipper running as another user can read the file.
+    let file = OpenOptions::new().create(true).append(true).mode(0o666).open(path);
     Ok(Box::new(file.map_err(failed)?))
 }
 
