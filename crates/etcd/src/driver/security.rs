@@ -31,7 +31,16 @@ impl Credentials {
     /// etcd's text for files that are missing or don't go together.
     pub fn open(config: &Config) -> Result<Credentials, Fatal> {
         let (clients, peers) = (of_clients(config)?, of_peers(config)?);
-        let clients = if clients.is_empty() { None } else { Some(Live::open(clients).map_err(Fatal::new)?) };
+        let urls = [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
+        let is_needed = urls.into_iter().flatten().any(Url::is_tls);
+        let clients = match (!clients.is_empty()).then(|| Live::open(clients)).transpose() {
+            // Go etcd does not read files that no listener uses.
+            Err(error) if !is_needed => {
+                warn!(error, "ignoring unusable client TLS files because no client URL uses TLS");
+                None
+            }
+            opened => opened.map_err(Fatal::new)?,
+        };
         let peers = Live::open(peers).map_err(Fatal::new)?;
         let connector = Arc::new(peer::Dial::new(peers.clone(), local_address(config)));
         Ok(Credentials { clients, peers, connector })
@@ -138,6 +147,12 @@ fn of_clients(config: &Config) -> Result<Settings, Fatal> {
     match config.auto_tls && settings.is_empty() {
         true => {
             let urls = [&config.listen_client_urls[..], &config.listen_client_http_urls].concat();
+            // Go etcd also ignores an explicit CA, and so serves the clients that the operator meant to keep out.
+            let settings = if settings.trusted_ca.is_empty() {
+                without_verification(config, &settings, "client")
+            } else {
+                settings
+            };
             with_self_made(config, settings, "client", &urls)
         }
         false => Ok(settings),
@@ -165,7 +180,9 @@ fn of_peers(config: &Config) -> Result<Settings, Fatal> {
     if config.peer_auto_tls && !settings.is_empty() {
         warn!("ignoring peer auto TLS since certs given");
     }
-    match config.peer_auto_tls && settings.is_empty() {
+    let is_auto = config.peer_auto_tls && settings.is_empty();
+    let settings = if is_auto { without_verification(config, &settings, "peer") } else { settings };
+    match is_auto {
         true => with_self_made(config, settings, "peer", &config.listen_peer_urls),
         false => Ok(settings),
     }
@@ -178,6 +195,18 @@ fn common(config: &Config) -> Settings {
         suites: config.cipher_suites.clone(),
         ..Settings::default()
     }
+}
+
+/// Drops the settings that would verify the other side. Go etcd ignores them with `--auto-tls` and `--peer-auto-tls`,
+/// and members could never satisfy them with self-signed certificates.
+fn without_verification(config: &Config, settings: &Settings, endpoint: &str) -> Settings {
+    if settings.demands_certificates() || !settings.allowed_cns.is_empty() || !settings.allowed_hostnames.is_empty() {
+        warn!(
+            endpoint,
+            "ignoring client certificate authentication because auto TLS is enabled; any client can connect"
+        );
+    }
+    common(config)
 }
 
 /// Nobody else has signed these, so nobody's are verified.
