@@ -1,12 +1,16 @@
 //! TLS: who is let in and who is not, beside Go's etcd and its etcdctl; certificates are made here.
 
+#[path = "tls/deployments.rs"]
+mod deployments;
 mod tools;
+#[path = "tls/verification.rs"]
+mod verification;
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::certs::{Authority, Pair, Use, Wish};
 use oxetcd_tests::cluster::{PATIENCE, Seats};
 use oxetcd_tests::pace;
-use oxetcd_tests::places::{Reference, count, our_etcd};
+use oxetcd_tests::places::{Reference, count, our_etcd, source};
 use oxetcd_tests::process::{Launch, Server};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
@@ -100,6 +104,14 @@ fn programs(name: &str) -> Vec<PathBuf> {
     let ours = if name == "etcd" { our_etcd() } else { our_etcdctl() };
     let gos = Reference::find().map(|reference| reference.program("3.7", name));
     [ours].into_iter().chain(gos).collect()
+}
+
+/// Starts each etcd in turn with TLS for clients and these flags.
+fn servers(pki: &Pki, flags: Vec<String>) -> impl Iterator<Item = Server> + '_ {
+    programs("etcd")
+        .into_iter()
+        .enumerate()
+        .map(move |(n, etcd)| pki.launch(&etcd, &format!("data{n}"), &flags).start())
 }
 
 fn logs(server: &Server, text: &str) {
@@ -760,6 +772,10 @@ type Version = &'static rustls::SupportedProtocolVersion;
 
 /// A connection over TLS whose hands are not shaken yet.
 fn dial(pki: &Pki, pair: &Pair, server: &Server, versions: &[Version]) -> StreamOwned<ClientConnection, TcpStream> {
+    dial_port(pki, pair, server.launch().client_port, versions)
+}
+
+fn dial_port(pki: &Pki, pair: &Pair, port: u16, versions: &[Version]) -> StreamOwned<ClientConnection, TcpStream> {
     let mut roots = rustls::RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(pki.ca.file()).expect("it was made")).expect("it is an authority");
     let chain = vec![CertificateDer::from_pem_file(&pair.cert).expect("it was made")];
@@ -770,7 +786,7 @@ fn dial(pki: &Pki, pair: &Pair, server: &Server, versions: &[Version]) -> Stream
     let name = ServerName::try_from("127.0.0.1").expect("an address");
     let config = Arc::new(config.expect("they go together"));
     let connection = ClientConnection::new(config, name).expect("the settings are complete");
-    let socket = TcpStream::connect(server.client_address()).expect("it listens");
+    let socket = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
     socket.set_read_timeout(Some(PATIENCE)).expect("a nonzero timeout is valid");
     StreamOwned::new(connection, socket)
 }
