@@ -247,6 +247,23 @@ fn a_checkpoint_starts_after_as_many_entries_as_were_asked_for() {
     }
 }
 
+#[test]
+fn snapshot_count_alone_triggers_snapshots() {
+    let disk = disk();
+    let mut config = boot(disk.clone(), Choices::default());
+    config.member.snapshot_count = 10;
+    let mut world = World::of(config);
+    while world.member.applied().index() < 35 {
+        world.finish_jobs();
+        world.ask("put", put(1));
+    }
+    let names = disk.read_dir("/data/member/snap".as_ref()).unwrap();
+    let index = |name: &String| u64::from_str_radix(name.strip_suffix(".snap")?.split_once('-')?.1, 16).ok();
+    let mut indexes: Vec<u64> = names.iter().filter_map(index).collect();
+    indexes.sort_unstable();
+    assert_eq!(indexes, [11, 22, 33]);
+}
+
 /// etcd looks every 30 s.
 #[test]
 fn as_many_snapshots_and_segments_stay_as_were_asked_for() {

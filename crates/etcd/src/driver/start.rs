@@ -230,6 +230,10 @@ fn boot_config(config: &Config, initial: Result<Beginning, String>, clock: Clock
     let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     let wall_ms = millis(wall.map_err(|e| Fatal::new(format!("the system's clock is before 1970: {e}")))?);
     let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
+    // As in etcd, 0 selects the default for both snapshot settings.
+    let defaults = Config::default();
+    let or_default = |given: u64, default: u64| if given == 0 { default } else { given };
+    let snapshot_count = or_default(config.snapshot_count, defaults.snapshot_count);
     let mut seed = [0; 8];
     getrandom::fill(&mut seed).map_err(|e| Fatal::new(format!("the system gives no random numbers: {e}")))?;
     Ok(BootConfig {
@@ -253,13 +257,10 @@ fn boot_config(config: &Config, initial: Result<Beginning, String>, clock: Clock
             election_ticks: config.election_timeout / config.heartbeat_interval,
             pre_vote: config.pre_vote,
             seed: u64::from_le_bytes(seed),
-            snapshot_count: config.snapshot_count,
-            catchup_entries: config.snapshot_catchup_entries,
-            // etcd also compacts the raft log at every snapshot, so a small --snapshot-count makes followers need one.
-            release_entries: match config.snapshot_count {
-                0 => server::member::RELEASE_ENTRIES,
-                count => count.min(server::member::RELEASE_ENTRIES),
-            },
+            snapshot_count,
+            catchup_entries: or_default(config.snapshot_catchup_entries, defaults.snapshot_catchup_entries),
+            // etcd also compacts the in-memory log with every snapshot that it writes to disk.
+            release_entries: server::member::RELEASE_ENTRIES.min(snapshot_count),
             release_delay_ms: server::member::RELEASE_DELAY_MS,
             max_snapshots: size(config.max_snapshots),
             max_wals: size(config.max_wals),
@@ -316,6 +317,18 @@ mod tests {
         let mut config = Config::default();
         crate::config::read_file(text, &mut config).unwrap();
         boot_config(&config, Err("nobody".into()), Clock::start()).unwrap()
+    }
+
+    #[test]
+    fn the_log_is_compacted_at_least_as_often_as_snapshots_are_written() {
+        assert_eq!(booted("").member.release_entries, 100);
+        assert_eq!(booted("snapshot-count: 10\n").member.release_entries, 10);
+    }
+
+    #[test]
+    fn zero_selects_the_default_snapshot_settings() {
+        let member = booted("snapshot-count: 0\nsnapshot-catchup-entries: 0\n").member;
+        assert_eq!((member.snapshot_count, member.catchup_entries), (10_000, 5000));
     }
 
     #[test]

@@ -254,8 +254,7 @@ impl<T> Member<T> {
             return self.refuse_for_want_of_room(&api::Error::Other(text.into()));
         }
         let index = self.applied.index();
-        let behind = index.saturating_sub(c.snapshot_index);
-        let snapshot_due = index > c.snapshot_index && (c.force_snapshot || behind > self.config.snapshot_count);
+        let snapshot_due = index > c.snapshot_index && c.force_snapshot || self.exceeds_snapshot_count();
         let at_leisure = self.sweeps_at_leisure() && self.checkpointing.defragments.is_empty();
         let sweep = self.begin_sweep(at_leisure);
         let checkpoint = self.store.freeze_and_sweep(sweep);
@@ -334,7 +333,12 @@ impl<T> Member<T> {
         let old = self.store.is_ahead() && self.now_ms >= c.since_ms + self.config.checkpoint_ms;
         let waiting = self.applied.index().saturating_sub(c.frozen_index);
         let many = self.store.is_ahead() && self.config.choices.checkpoint_entries.is_some_and(|n| waiting >= n);
-        asked || full || old || many || self.is_sweep_due()
+        asked || full || old || many || self.exceeds_snapshot_count() || self.is_sweep_due()
+    }
+
+    /// Whether more than `--snapshot-count` entries were applied since the last `.snap` file (etcd `shouldSnapshotToDisk`).
+    fn exceeds_snapshot_count(&self) -> bool {
+        self.applied.index().saturating_sub(self.checkpointing.snapshot_index) > self.config.snapshot_count
     }
 
     /// A checkpoint that would surely find no room is not begun: the log has what it would write. Changes stay in memory meanwhile,

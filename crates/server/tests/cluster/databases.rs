@@ -146,6 +146,10 @@ fn fall_behind(world: &mut World, leader: u64, late: u64) {
     for n in 0..3000 {
         world.put(leader, &format!("k{}", n % 50));
     }
+    // The others finish the checkpoint of their first 1000 entries; the next one is due at once.
+    let kept = std::mem::take(&mut world.node(late).jobs);
+    world.run_jobs();
+    world.node(late).jobs = kept;
     world.pass(6000);
 }
 
@@ -169,10 +173,12 @@ fn a_database_that_waits_for_a_checkpoint_does_not_keep_it_from_what_it_waits_fo
     let mut world = World::new(&[1, 2, 3]);
     let leader = world.leader();
     let late = if leader == 1 { 2 } else { 1 };
-    for n in 0..1100 {
+    for n in 0..2100 {
         world.put(leader, &format!("k{}", n % 50));
     }
     world.stuck.insert(late);
+    // A second `.snap` is due as soon as the first is written, and waits for the stuck log.
+    world.run_jobs();
     fall_behind(&mut world, leader, late);
     bring_the_database(&mut world, late);
     world.stuck.clear();
