@@ -80,7 +80,8 @@ fn segment(data: &Path) -> std::path::PathBuf {
 async fn damage_inside_the_last_segment_is_no_torn_write() {
     let folder = TempDir::new("inside");
     let data = folder.join("data");
-    let mut launch = Launch::new(&our_etcd(), &data);
+    // The entries must be in the WAL only, so the backend is not flushed early.
+    let mut launch = Launch::new(&our_etcd(), &data).with_flags(&["--backend-batch-interval=1h"]);
     let server = launch.start();
     put(&server, "zeros", &"\0".repeat(3000)).await;
     for n in 0..20 {

@@ -185,7 +185,7 @@ async fn leftovers_of_crashes_are_no_obstacle() {
         fs::write(data.join("member").join(name), "half a file").expect("a writable folder");
     }
     // A torn tail: zeros after the last record are the preallocated rest; junk in it is what a crash tears.
-    let server = Launch::new(&our_etcd(), &data).start();
+    let server = Launch::new(&our_etcd(), &data).with_flags(&["--backend-batch-interval=1h"]).start();
     fill(&server, 400, 410).await;
     server.kill();
     let server = Launch::new(&our_etcd(), &data).start();

@@ -248,6 +248,30 @@ fn a_checkpoint_starts_after_as_many_entries_as_were_asked_for() {
 }
 
 #[test]
+fn an_idle_member_flushes_at_once_within_its_allowance() {
+    const INTERVAL_MS: u64 = 5000;
+    let mut config = boot(disk(), Choices { idle_checkpoints: 3, ..Choices::default() });
+    config.member.checkpoint_ms = INTERVAL_MS;
+    let mut world = World::of(config);
+    for _ in 0..2 {
+        for _ in 0..10 * INTERVAL_MS / TICK_MS {
+            world.pass();
+            world.finish_jobs();
+        }
+        // The clock stands still from here, so only the allowance and one expired interval can start checkpoints.
+        let flushed = (0..20).map(|_| {
+            world.ask("put", put(1));
+            let flushed = world.jobs.iter().any(CheckpointJob::is_commit);
+            world.finish_jobs();
+            flushed
+        });
+        let flushed: Vec<bool> = flushed.collect();
+        let burst = flushed.iter().take_while(|flushed| **flushed).count();
+        assert!((3..=4).contains(&burst) && !flushed[burst..].contains(&true), "{flushed:?}");
+    }
+}
+
+#[test]
 fn snapshot_count_alone_triggers_snapshots() {
     let disk = disk();
     let mut config = boot(disk.clone(), Choices::default());

@@ -31,6 +31,8 @@ const INBOX_MAX: usize = 65_536;
 const CHECKPOINT_BYTES: usize = 2 << 20;
 /// … and how long the oldest waits, ms: the log holds it meanwhile.
 const CHECKPOINT_MS: u64 = 5_000;
+/// Default for [`Choices::idle_checkpoints`]: enough for the entries of a start followed by a short script.
+const IDLE_CHECKPOINTS: u64 = 16;
 /// Changes that may wait for a slow disk, or for a defragmentation; beyond it clients are told that there are too many
 /// requests. Bytes.
 pub(super) const UNWRITTEN_BYTES: usize = 512 << 20;
@@ -286,7 +288,9 @@ fn boot_config(config: &Config, initial: Result<Beginning, String>, clock: Clock
 
 fn choices(config: &Config) -> Choices {
     let megabytes = config.bootstrap_defrag_threshold_megabytes;
+    let default_batching = config.backend_batch_interval.is_zero() && config.backend_batch_limit <= 0;
     Choices {
+        idle_checkpoints: if default_batching { IDLE_CHECKPOINTS } else { 0 },
         priority_request: config.enabled(Gate::PriorityRequest),
         fast_lease_keep_alive: config.asked(Gate::FastLeaseKeepAlive),
         downgrade_check_ms: millis(config.downgrade_check_time),
@@ -334,7 +338,7 @@ mod tests {
     #[test]
     fn a_member_is_what_the_settings_say() {
         let default = booted("");
-        assert_eq!(default.member.choices, Choices::default());
+        assert_eq!(default.member.choices, Choices { idle_checkpoints: IDLE_CHECKPOINTS, ..Choices::default() });
         assert_eq!((default.member.checkpoint_ms, default.wal_dir), (CHECKPOINT_MS, None));
         let boot = booted(
             "name: m1\ndata-dir: data\nwal-dir: log\nsnapshot-count: 11\nsnapshot-catchup-entries: 12\nmax-snapshots: 13\n\

@@ -42,6 +42,8 @@ pub struct Checkpointing<T> {
     pub(super) since_ms: u64,
     /// Index of the newest entry that a checkpoint holds, or is about to.
     frozen_index: u64,
+    /// When the allowance of [`super::Choices::idle_checkpoints`] is full again, in ms.
+    idle_refilled_ms: u64,
     purge_ms: u64,
     /// … by the next checkpoint.
     purge_due: bool,
@@ -65,6 +67,7 @@ impl<T> Checkpointing<T> {
             snapshotter: Some(snapshotter),
             since_ms: now_ms,
             frozen_index: 0,
+            idle_refilled_ms: now_ms,
             purge_ms: now_ms + PURGE_INTERVAL_MS,
             purge_due: false,
             serving_snapshots: Vec::new(),
@@ -234,11 +237,11 @@ impl<T> Member<T> {
     /// Makes a checkpoint job if one is due and none runs. Alone, not while the log has something to do: what is about to be
     /// applied goes into this checkpoint, not into the next. With peers the log always has something to do.
     pub(super) fn start_checkpoint(&mut self) {
-        let c = &self.checkpointing;
         let soon = self.is_alone() && !self.log_tasks.is_empty();
-        if c.running || soon || !self.checkpoint_due() {
+        if self.checkpointing.running || soon || !(self.checkpoint_due() || self.take_idle_checkpoint()) {
             return;
         }
+        let c = &self.checkpointing;
         let (paused, has_room) =
             (c.again_ms.is_some_and(|again_ms| self.now_ms < again_ms), self.has_room_for_checkpoint());
         self.store_room = c.again_ms.is_none() && has_room;
@@ -334,6 +337,21 @@ impl<T> Member<T> {
         let waiting = self.applied.index().saturating_sub(c.frozen_index);
         let many = self.store.is_ahead() && self.config.choices.checkpoint_entries.is_some_and(|n| waiting >= n);
         asked || full || old || many || self.exceeds_snapshot_count() || self.is_sweep_due()
+    }
+
+    /// Uses one of [`super::Choices::idle_checkpoints`] if the member is idle and has unflushed changes. Returns whether it
+    /// did.
+    fn take_idle_checkpoint(&mut self) -> bool {
+        if !self.store.is_ahead() || self.applied.index() < self.raft.last_index() {
+            return false;
+        }
+        let interval_ms = self.config.checkpoint_ms;
+        let refilled_ms = self.checkpointing.idle_refilled_ms.max(self.now_ms).saturating_add(interval_ms);
+        let allowed = refilled_ms - self.now_ms <= interval_ms.saturating_mul(self.config.choices.idle_checkpoints);
+        if allowed {
+            self.checkpointing.idle_refilled_ms = refilled_ms;
+        }
+        allowed
     }
 
     /// Whether more than `--snapshot-count` entries were applied since the last `.snap` file (etcd `shouldSnapshotToDisk`).

@@ -105,6 +105,10 @@ pub struct Choices {
     pub downgrade_check_ms: u64,
     /// A checkpoint starts when so many entries wait for one.
     pub checkpoint_entries: Option<u64>,
+    /// Maximum burst of extra checkpoints that start as soon as the member has applied its whole log; 0 disables them.
+    /// The allowance refills by one per [`Config::checkpoint_ms`]. Occasional writes therefore reach the backend file
+    /// promptly, as with Go etcd's 100 ms commits, while sustained writes are still batched.
+    pub idle_checkpoints: u64,
     /// The page store is defragmented before the member starts if that frees so many bytes.
     pub defragment_from: Option<u64>,
     /// Discard v2 keys, users and roles instead of refusing a directory or a leader's snapshot that has any.
@@ -120,6 +124,7 @@ impl Default for Choices {
             fast_lease_keep_alive: false,
             downgrade_check_ms: 5000,
             checkpoint_entries: None,
+            idle_checkpoints: 0,
             defragment_from: None,
             drop_v2_data: false,
             // Some 20 ms.
