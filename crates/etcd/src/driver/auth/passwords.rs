@@ -1,7 +1,9 @@
-//! The pool for work that takes a processor tens of milliseconds: bcrypt, and signatures. Its threads are as nice as other
-//! background work, and its queue is bounded; whoever gave up is not worked for.
+//! Thread pool for CPU-heavy authentication work: bcrypt and JWT signatures.
+//!
+//! The threads run at normal priority because a client waits for every job, and a lower priority would also yield the CPU
+//! to unrelated processes on the host. The queue is bounded, and jobs whose caller has gone are skipped.
 
-use super::super::background;
+use super::super::spawn;
 use crossbeam_channel::{Sender, bounded};
 use server::Fatal;
 use tokio::sync::oneshot;
@@ -39,8 +41,7 @@ impl Passwords {
         let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
         for n in 0..threads {
             let queue = queue.clone();
-            background(format!("password-{n}"), move || queue.iter().for_each(|job| job()))
-                .map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
+            spawn(&format!("password-{n}"), move || queue.iter().for_each(|job| job()))?;
         }
         Ok(Passwords { jobs, cost: valid.unwrap_or(COST_DEFAULT) })
     }
@@ -135,6 +136,13 @@ mod tests {
         let long = "p".repeat(72);
         assert!(bcrypt::verify(&long, &decoded(&long)).unwrap());
         assert!(hash(&"p".repeat(73), 4).is_err());
+    }
+
+    #[tokio::test]
+    async fn jobs_run_at_the_priority_of_their_caller() {
+        let priority = || rustix::process::getpriority_process(None).unwrap();
+        let pool = Passwords::start(4).unwrap();
+        assert_eq!(pool.run(move || Ok(priority())).await, Ok(priority()));
     }
 
     #[tokio::test]
