@@ -46,6 +46,8 @@ pub struct Membership<T> {
     active_since: BTreeMap<u64, u64>,
     /// Callers that wait for another leader: who it is to be, and until when.
     moving: Vec<Moving<T>>,
+    /// Promotions that wait for the learner's outstanding acknowledgements.
+    promoting: Vec<Promoting<T>>,
     /// How often a learner was not promoted, by why; there are only a few reasons.
     pub(super) unpromoted: BTreeMap<String, u64>,
 }
@@ -57,12 +59,22 @@ struct Moving<T> {
     deadline_ms: u64,
 }
 
+/// A MemberPromote request whose learner has started but was behind when the request arrived.
+#[derive(Debug)]
+struct Promoting<T> {
+    ticket: T,
+    who: Who,
+    id: u64,
+    deadline_ms: u64,
+}
+
 impl<T> Default for Membership<T> {
     fn default() -> Self {
         Membership {
             waiting: BTreeMap::new(),
             active_since: BTreeMap::new(),
             moving: Vec::new(),
+            promoting: Vec::new(),
             unpromoted: BTreeMap::new(),
         }
     }
@@ -81,7 +93,11 @@ impl<T> Membership<T> {
 
     pub fn drain(&mut self) -> Vec<T> {
         let changing = std::mem::take(&mut self.waiting).into_values().map(|changing| changing.ticket);
-        changing.chain(std::mem::take(&mut self.moving).into_iter().map(|moving| moving.ticket)).collect()
+        let promoting = std::mem::take(&mut self.promoting).into_iter().map(|promoting| promoting.ticket);
+        changing
+            .chain(promoting)
+            .chain(std::mem::take(&mut self.moving).into_iter().map(|moving| moving.ticket))
+            .collect()
     }
 }
 
@@ -106,11 +122,8 @@ impl<T> Member<T> {
             Request::MemberRemove(r) => self.plan_remove(r.id),
             Request::MemberUpdate(r) => self.plan_update(r),
             Request::MemberPromote(r) => {
-                if self.raft.basic_status().role != Role::Leader {
-                    self.out.push(Output::Forward { ticket, who: who.clone(), request });
-                    return Ok(());
-                }
-                self.plan_promote(r.id).inspect_err(|why| self.membership.count_unpromoted(why))
+                let deadline_ms = self.now_ms + self.config.tick_ms * self.config.election_ticks;
+                return self.promote(Promoting { ticket, who: who.clone(), id: r.id, deadline_ms });
             }
             other => return Err((ticket, api::Error::Other(format!("not a change of membership: {other:?}").into()))),
         };
@@ -119,6 +132,33 @@ impl<T> Member<T> {
             Err(e) => {
                 self.log_rejected_change(&request, &e);
                 Err((ticket, e))
+            }
+        }
+    }
+
+    /// Proposes a promotion, forwards it to the leader, or keeps it until its deadline.
+    ///
+    /// A learner reports that it is ready once it has applied the log, which can be before its acknowledgement reaches the
+    /// leader. In a short log a single entry decides [`READY_PERCENT`], so a learner that has started gets an election
+    /// timeout to catch up before the request is refused.
+    fn promote(&mut self, promoting: Promoting<T>) -> Result<(), Refused<T>> {
+        let id = promoting.id;
+        if self.raft.basic_status().role != Role::Leader {
+            let request = Request::MemberPromote(pb::MemberPromoteRequest { id });
+            self.out.push(Output::Forward { ticket: promoting.ticket, who: promoting.who, request });
+            return Ok(());
+        }
+        let has_started = self.raft.progress().any(|(peer, p)| peer == id && p.match_index > 0)
+            || self.applied.members().iter().any(|m| m.id == id && !m.name.is_empty());
+        match self.plan_promote(id) {
+            Ok((what, change)) => self.propose_change(promoting.ticket, what, change),
+            Err(api::Error::LearnerNotReady) if has_started && self.now_ms < promoting.deadline_ms => {
+                self.membership.promoting.push(promoting);
+                Ok(())
+            }
+            Err(why) => {
+                self.membership.count_unpromoted(&why);
+                Err((promoting.ticket, why))
             }
         }
     }
@@ -300,6 +340,11 @@ impl<T> Member<T> {
     }
 
     pub(super) fn tick_membership(&mut self) {
+        for promoting in std::mem::take(&mut self.membership.promoting) {
+            if let Err((ticket, why)) = self.promote(promoting) {
+                self.reply(ticket, Err(why));
+            }
+        }
         let now_ms = self.now_ms;
         let late: Vec<_> = self.membership.waiting.extract_if(.., |_, waiting| waiting.deadline_ms <= now_ms).collect();
         for (_, changing) in late {

@@ -482,3 +482,29 @@ fn invalid_entries_from_peers_never_reach_the_log() {
         assert!(world.nodes.values().all(|node| node.member.raft().last_index() == index), "{entry:?}");
     }
 }
+
+#[test]
+fn a_promotion_waits_an_election_timeout_for_a_started_learner() {
+    let mut world = World::new(&[1]);
+    let leader = world.leader();
+    let add = Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: url(2), is_learner: true });
+    let Ok(Response::MemberAdd(added)) = world.answer(leader, add) else { panic!("the learner was not added") };
+    let id = added.member.unwrap().id;
+    world.add(id, &[]);
+    // The learner publishes its name, but has acknowledged nothing.
+    world.stuck.insert(id);
+    world.pass(1000);
+    for _ in 0..5 {
+        world.put(leader, "unacknowledged");
+    }
+    let promote = Request::MemberPromote(pb::MemberPromoteRequest { id });
+    let refused = world.ask(leader, promote.clone());
+    world.pass(ELECTION_TICKS * TICK_MS);
+    assert_eq!(world.answers.remove(&refused).unwrap().unwrap_err(), api::Error::LearnerNotReady);
+
+    let accepted = world.ask(leader, promote);
+    world.stuck.clear();
+    world.pass(3 * TICK_MS);
+    let answer = world.answers.remove(&accepted);
+    assert!(matches!(answer, Some(Ok(Response::MemberPromote(_)))), "{answer:?}");
+}
