@@ -139,8 +139,8 @@ impl Launch {
         panic!("no free ports for {}", self.binary.display())
     }
 
-    /// Starts the member; it may end instead of becoming ready.
-    pub fn try_start(&self) -> Result<Server, Refusal> {
+    /// Starts the member without waiting for it to become ready.
+    pub fn spawn(&self) -> Server {
         let mut command = self.command();
         let mut child = command
             .stdout(Stdio::piped())
@@ -150,7 +150,12 @@ impl Launch {
         let log = Log::default();
         log.follow(child.stdout.take());
         log.follow(child.stderr.take());
-        let mut server = Server { child, log, launch: self.clone() };
+        Server { child, log, launch: self.clone() }
+    }
+
+    /// Starts the member; it may end instead of becoming ready.
+    pub fn try_start(&self) -> Result<Server, Refusal> {
+        let mut server = self.spawn();
         if server.log.wait_for(READY, PATIENCE) {
             return Ok(server);
         }

@@ -207,11 +207,75 @@ async fn who_joins_may_name_the_members_otherwise() {
     assert_eq!(members(&pair.first).await.len(), 2);
 }
 
+/// Starts a member beside a different cluster and returns the hint that it logs. Then stops it and removes its data.
+fn bootstrap_hint(launch: &Launch) -> String {
+    let server = launch.spawn();
+    assert!(server.wait_for_log("starting etcd server", PATIENCE), "{}", server.log());
+    let log = server.log();
+    server.kill();
+    std::fs::remove_dir_all(&launch.data_dir).expect("the member created its data directory");
+    let line = log.lines().find(|line| line.contains("an initial member belongs to a different cluster"));
+    let line: serde_json::Value = serde_json::from_str(line.unwrap_or_else(|| panic!("{log}"))).expect("logs are JSON");
+    line["hint"].as_str().expect("the warning has a hint").to_owned()
+}
+
 #[tokio::test]
-async fn a_new_cluster_is_not_founded_over_one_that_runs() {
-    let pair = Pair::new("new-refused");
+async fn a_cluster_can_be_rebuilt_member_by_member_on_its_addresses() {
+    let folder = TempDir::for_cluster("in-place");
+    let launches = plan(&our_etcd(), folder.path(), 3);
+    let old = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}")).members;
+    put_soon(&old[0], "old").await;
+    let mut new = Vec::new();
+    for (server, launch) in old.into_iter().zip(launches) {
+        server.kill();
+        std::fs::remove_dir_all(&launch.data_dir).expect("the member had a data directory");
+        let server = launch.with_flags(&["--initial-cluster-token=rebuilt"]).spawn();
+        assert!(server.wait_for_log("starting etcd server", PATIENCE), "{}", server.log());
+        new.push(server);
+    }
+    for server in &new {
+        assert!(server.wait_for_log("ready to serve client requests", PATIENCE), "{}", server.log());
+    }
+    put_soon(&new[0], "new").await;
+    assert_eq!(keys(&new[0]).await, ["new"]);
+}
+
+#[tokio::test]
+async fn a_member_without_its_data_can_rejoin_to_restore_the_quorum() {
+    let folder = TempDir::for_cluster("rejoin");
+    let launches = plan(&our_etcd(), folder.path(), 2);
+    let mut servers = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}")).members;
+    put_soon(&servers[0], "k").await;
+    let cluster_version = || oxetcd_tests::web::send(&servers[0].client_address(), "GET", "/version", &[], "").json();
+    let end = Instant::now() + PATIENCE;
+    while cluster_version()["etcdcluster"] == "not_decided" {
+        assert!(Instant::now() < end, "the cluster has no version");
+        put_soon(&servers[0], "k").await;
+    }
+    servers.remove(1).kill();
+    std::fs::remove_dir_all(&launches[1].data_dir).expect("the member had a data directory");
+    // The restart makes the survivor forget how much of the log the other member had acknowledged.
+    servers.remove(0).stop();
+    let survivor = launches[0].spawn();
+    assert!(survivor.wait_for_log("starting etcd server", PATIENCE), "{}", survivor.log());
+    let rejoining = launches[1].clone().with_flags(&["--initial-cluster-state=existing"]);
+    let rejoined = rejoining.try_start().unwrap_or_else(|r| panic!("{r}"));
+    assert!(rejoined.log().contains("rejoining under an existing member ID without its data"), "{}", rejoined.log());
+    put_soon(&rejoined, "k2").await;
+    assert_eq!(keys(&rejoined).await, ["k", "k2"]);
+}
+
+async fn keys(server: &Server) -> Vec<String> {
+    let wire = Wire::connect(&server.client_url()).await;
+    let all: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("the cluster has a leader");
+    all.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect()
+}
+
+#[tokio::test]
+async fn bootstrapping_beside_a_running_cluster_explains_how_to_join_it() {
+    let pair = Pair::new("new-beside");
     let launch = pair.second(&["--initial-cluster=BOTH"]);
-    let text = error_of(&refusal(&launch));
+    let text = bootstrap_hint(&launch);
     let [first, second] = pair.launches();
     let both = initial_cluster(&[first.clone(), second.clone()]);
     let cure = format!(
@@ -221,11 +285,10 @@ async fn a_new_cluster_is_not_founded_over_one_that_runs() {
         second.peer_url()
     );
     assert!(text.ends_with(&cure), "no {cure:?} in {text}");
-    assert!(!launch.data_dir.exists(), "a refused start left something behind");
     // What it says works.
     pair.add(&second.peer_url()).await;
-    let text = error_of(&refusal(&launch));
-    assert!(text.contains("To join that one: start it with --initial-cluster-state=existing"), "{text}");
+    let text = bootstrap_hint(&launch);
+    assert!(text.contains(", and start it with --initial-cluster-state=existing"), "{text}");
     let joined = pair.second(&["--initial-cluster=BOTH", "--initial-cluster-state=existing"]).try_start();
     assert!(status(&joined.unwrap_or_else(|r| panic!("{r}"))).await.is_learner);
 }
@@ -242,9 +305,6 @@ async fn a_member_that_lost_its_data_is_not_founded_again() {
     let lost = members(&servers[0]).await.into_iter().find(|m| m.name == "m3").expect("it is a member still");
     assert!(text.contains(&format!("member remove {:x}`, then run `etcdctl --endpoints=", lost.id)), "{text}");
     assert!(text.contains("member add m3"), "{text}");
-    // Go's would come back to vote without knowing what it promised.
-    let rejoining = launches[2].clone().with_flags(&["--initial-cluster-state=existing"]);
-    assert_eq!(error_of(&refusal(&rejoining)), text, "nor let in again");
     // The others are not disturbed, and a founder that was never there may still come: see below.
     put_soon(&servers[1], "k2").await;
 }
@@ -266,19 +326,11 @@ async fn founders_with_other_flags_are_told_so() {
     let folder = TempDir::for_cluster("other-flags");
     let launches = plan(&our_etcd(), folder.path(), 2);
     // Alone it is no quorum: it founds, and waits.
-    let waiting = launches[0].clone();
-    let waits = std::thread::spawn(move || waiting.with_flags(&["--election-timeout=500"]).try_start());
-    let other = launches[1].clone().with_flags(&["--initial-cluster-token=other"]);
-    let end = Instant::now() + PATIENCE;
-    // The first one may not be there yet: then the second founds, and there is nothing to be told.
-    while std::net::TcpStream::connect(("127.0.0.1", launches[0].peer_port)).is_err() {
-        assert!(Instant::now() < end, "nobody listens");
-        std::thread::yield_now();
-    }
-    let text = error_of(&refusal(&other));
-    assert!(text.contains("founds another cluster") && text.contains("--initial-cluster-token"), "{text}");
+    let first = launches[0].clone().with_flags(&["--election-timeout=500"]).spawn();
+    assert!(first.wait_for_log("starting etcd server", PATIENCE), "{}", first.log());
+    let text = bootstrap_hint(&launches[1].clone().with_flags(&["--initial-cluster-token=other"]));
+    assert!(text.contains("is bootstrapping cluster") && text.contains("--initial-cluster-token"), "{text}");
     let second = launches[1].try_start().unwrap_or_else(|r| panic!("{r}"));
-    let first = waits.join().expect("no panic").unwrap_or_else(|r| panic!("{r}"));
     put_soon(&first, "k").await;
     put_soon(&second, "k").await;
 }
@@ -294,8 +346,8 @@ fn a_founder_waits_for_a_peer_that_answers_late() {
     let peer = peer_that_says(LATE, vec![("/members", members.to_owned())]);
     let launch = Launch::new(&our_etcd(), &folder.join("m2"));
     let both = format!("--initial-cluster=m1={peer},m2={}", launch.peer_url());
-    let text = error_of(&refusal(&launch.with_flags(&["--name=m2", &both])));
-    assert!(text.contains("belongs to one that runs already (7)"), "{text}");
+    let text = bootstrap_hint(&launch.with_flags(&["--name=m2", &both]));
+    assert!(text.contains("belongs to the running cluster 7."), "{text}");
 }
 
 /// Socket files, by the form that Go understands (`unix://host:port`) and by their path.

@@ -2,7 +2,7 @@
 //! joins one that runs.
 //!
 //! ```text
-//! flags, DNS ─► who is named ─┬─ new ──────► nobody runs such a cluster, or another one ─► founders
+//! flags, DNS ─► who is named ─┬─ new ──────► no peer knows this member as having served ─► founders
 //!                             │                                     or the registry's ─┘
 //!                             └─ existing ─► who is in it, and in which version ────────► what it has for this member
 //! ```
@@ -97,7 +97,7 @@ fn found(config: &Config, connector: &Arc<dyn Connector>) -> Result<Start, Strin
         false => (named, &config.initial_cluster_token),
     };
     let start = founded(config, &named, token)?;
-    Others::new(config, &named, connector.clone())?.refuse_a_running_cluster(&start.beginning)?;
+    Others::new(config, &named, connector.clone())?.check_bootstrap(&start.beginning)?;
     Ok(start)
 }
 

@@ -13,8 +13,9 @@ use tokio::task::JoinSet;
 /// How long a member of a running cluster may take to answer (etcd `GetClusterFromRemotePeers`).
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a founder's peer, which perhaps does not run yet, may take to take the connection (etcd
-/// `BootstrapTimeoutEffective`). Who took it gets [`MEMBERS_TIMEOUT`]: etcd goes on after a second in all, and so founds a
-/// second cluster beside one that is busy. Founders do not listen while they ask, and so they never wait for one another.
+/// `BootstrapTimeoutEffective`). A peer that accepts gets [`MEMBERS_TIMEOUT`] to answer, because otherwise a member that lost
+/// its data would be bootstrapped again whenever its peers are busy. Members close incoming connections while they ask, so
+/// they never wait for one another.
 const FOUNDING_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause before a cluster that has not agreed on its version yet is asked again.
 const VERSION_RETRY: Duration = Duration::from_millis(200);
@@ -43,12 +44,11 @@ impl<'a> Others<'a> {
         Asker::new(self.connector.clone(), dial_timeout, timeout)
     }
 
-    /// A founder's peers are silent, or founders too. Whoever belongs to a cluster that runs, or to another one, must not
-    /// be taken for one of them: two clusters under the same addresses would come of it.
+    /// Asks all other initial members which cluster they belong to, and logs a warning for each that names a different one.
     ///
     /// # Errors
-    /// Such a cluster answered; the text has the command that joins it.
-    pub fn refuse_a_running_cluster(&self, beginning: &Beginning) -> Result<(), String> {
+    /// A peer knows the local member as one that has already served.
+    pub fn check_bootstrap(&self, beginning: &Beginning) -> Result<(), String> {
         let asker = self.asker(FOUNDING_DIAL_TIMEOUT, MEMBERS_TIMEOUT);
         let mut asking = JoinSet::new();
         for (n, url) in self.urls.iter().enumerate() {
@@ -59,7 +59,12 @@ impl<'a> Others<'a> {
         let mut answers = self.runtime.block_on(asking.join_all());
         answers.sort_by_key(|(n, _)| *n);
         let answers = answers.into_iter().filter_map(|(n, running)| Some((self.urls[n], running?)));
-        answers.into_iter().try_for_each(|(url, running)| running.admits_founder(self.config, url, beginning))
+        for (url, running) in answers {
+            if let Some(hint) = running.check_bootstrap(self.config, url, beginning)? {
+                tracing::warn!(hint, "an initial member belongs to a different cluster");
+            }
+        }
+        Ok(())
     }
 
     /// The cluster of the first that answers.

@@ -16,29 +16,32 @@ pub struct Running {
 }
 
 impl Running {
-    /// Whether a founder may go on, although `url` answers: it has to be a founder of the same cluster, which does not
-    /// know this member as one that has run.
+    /// Checks whether the local member may bootstrap a new cluster although this one answered at `url`. Returns a warning
+    /// if this is a different cluster. That is usually a mistake, but it is also how a cluster is rebuilt member by member
+    /// on its old addresses, and the cluster IDs keep the two apart.
     ///
     /// # Errors
-    /// It may not; the text says what helps.
-    pub fn admits_founder(&self, config: &Config, url: &Url, beginning: &Beginning) -> Result<(), String> {
+    /// This cluster knows the local member as one that has already served (etcd `isMemberBootstrapped`).
+    pub fn check_bootstrap(&self, config: &Config, url: &Url, beginning: &Beginning) -> Result<Option<String>, String> {
         let own = self.members.iter().find(|m| m.id == beginning.id);
         let unstarted = self.members.iter().all(|m| m.client_urls.is_empty());
         match own {
             Some(own) if !own.client_urls.is_empty() => Err(self.forgot(own, config)),
-            Some(_) if self.id == beginning.cluster_id => Ok(()),
-            _ if unstarted => Err(format!(
-                "{url} founds another cluster ({:x}) than these flags do ({:x}): all its founders must be started with \
-                 the same --initial-cluster and --initial-cluster-token. It says: {self}",
+            Some(_) if self.id == beginning.cluster_id => Ok(None),
+            _ if unstarted => Ok(Some(format!(
+                "{url} is bootstrapping cluster {:x}, but these flags bootstrap cluster {:x}: start all initial members \
+                 with the same --initial-cluster and --initial-cluster-token, and with empty data directories. It \
+                 reports: {self}",
                 self.id, beginning.cluster_id
-            )),
-            _ => Err(format!(
-                "--initial-cluster-state=new would found a cluster ({:x}), but {url} belongs to one that runs already \
-                 ({:x}). To join that one: {}",
+            ))),
+            _ => Ok(Some(format!(
+                "--initial-cluster-state=new bootstraps cluster {:x}, but {url} belongs to the running cluster {:x}. To \
+                 join that cluster instead, stop this member, remove {}, and {}",
                 beginning.cluster_id,
                 self.id,
+                config.data_path().display(),
                 self.way_in(config)
-            )),
+            ))),
         }
     }
 
@@ -87,10 +90,11 @@ impl Running {
         )
     }
 
-    /// The id that the cluster gave to the local member. All names must have the URLs that the cluster knows (etcd
-    /// `ValidateClusterAndAssignIDs`). One that has served is not let in without its log: it could vote against what it
-    /// promised, and what others count on as written would be gone. (Go's is let in, and ends with `tocommit … is out of
-    /// range`, or doesn't.)
+    /// Returns the ID that the cluster gave to the local member. Every name must have the URLs that the cluster knows (etcd
+    /// `ValidateClusterAndAssignIDs`).
+    ///
+    /// As in Go etcd, a member that has served may rejoin without its WAL, because that can be the only way to regain a
+    /// quorum. It has forgotten its votes and acknowledgements, so this logs a warning.
     ///
     /// # Errors
     /// etcd's text, and what helps.
@@ -113,10 +117,15 @@ impl Running {
             }
         }
         let own = own.ok_or_else(|| refused("no member has the local member's URLs".into()))?;
-        match own.client_urls.is_empty() {
-            true => Ok(own.id),
-            false => Err(self.forgot(own, config)),
+        if !own.client_urls.is_empty() {
+            tracing::warn!(
+                "local-member-id" = format!("{:x}", own.id),
+                "data-dir" = %config.data_path().display(),
+                "rejoining under an existing member ID without its data; writes that only this member and a failed member \
+                 held can be lost; if the cluster has a quorum, remove this member and add it again instead"
+            );
         }
+        Ok(own.id)
     }
 
     /// The name that the flags have for a member.
@@ -199,24 +208,24 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_runs_is_joined_and_not_founded_again() {
+    fn bootstrapping_warns_of_another_cluster_and_refuses_a_known_member() {
         let a = member(0xa, "a", "http://127.0.0.1:1", "http://127.0.0.1:2");
         let running = Running { id: 7, members: vec![a.clone()] };
         let url = Url::parse("http://127.0.0.1:1").unwrap();
         let beginning = |cluster_id, id| Beginning { cluster_id, id, founders: Vec::new() };
-        let refusal = running.admits_founder(&joiner(), &url, &beginning(8, 0xb)).unwrap_err();
+        let warning = running.check_bootstrap(&joiner(), &url, &beginning(8, 0xb)).unwrap().unwrap();
         let command = "`etcdctl --endpoints=http://127.0.0.1:2 member add new --peer-urls=http://127.0.0.1:9`, then start \
                        it with --initial-cluster-state=existing --initial-cluster=a=http://127.0.0.1:1,new=http://127.0.0.1:9";
-        assert!(refusal.ends_with(command), "{refusal}");
+        assert!(warning.ends_with(command), "{warning}");
         // Added already.
         let mut added = running.clone();
         added.members.push(member(0xb, "", "http://127.0.0.1:9", ""));
-        let refusal = added.admits_founder(&joiner(), &url, &beginning(8, 0xc)).unwrap_err();
-        assert!(refusal.contains("To join that one: start it with"), "{refusal}");
+        let warning = added.check_bootstrap(&joiner(), &url, &beginning(8, 0xc)).unwrap().unwrap();
+        assert!(warning.contains(", and start it with"), "{warning}");
         // A founder of the same cluster that was slow to start.
-        assert_eq!(added.admits_founder(&joiner(), &url, &beginning(7, 0xb)), Ok(()));
+        assert_eq!(added.check_bootstrap(&joiner(), &url, &beginning(7, 0xb)), Ok(None));
         // One that has run.
-        let refusal = running.admits_founder(&joiner(), &url, &beginning(7, 0xa)).unwrap_err();
+        let refusal = running.check_bootstrap(&joiner(), &url, &beginning(7, 0xa)).unwrap_err();
         assert!(refusal.starts_with("member a has already been bootstrapped"), "{refusal}");
     }
 
@@ -231,8 +240,7 @@ mod tests {
         };
         let ids = |text: &str| running.assign_ids(&joiner(), &config::named(text).unwrap());
         assert_eq!(ids("other=http://127.0.0.1:1,new=http://127.0.0.1:9"), Ok(0xb));
-        let refusal = ids("new=http://127.0.0.1:1,other=http://127.0.0.1:9").unwrap_err();
-        assert!(refusal.starts_with("member a has already been bootstrapped"), "{refusal}");
+        assert_eq!(ids("new=http://127.0.0.1:1,other=http://127.0.0.1:9"), Ok(0xa));
         let refusal = ids("new=http://127.0.0.1:9").unwrap_err();
         assert!(refusal.contains("RemovedMemberIDs:[]}: member count is unequal"), "{refusal}");
         let refusal = ids("a=http://127.0.0.1:1,new=http://127.0.0.1:8").unwrap_err();
