@@ -335,6 +335,23 @@ async fn founders_with_other_flags_are_told_so() {
     put_soon(&second, "k").await;
 }
 
+/// The peer proxy of etcd's robustness suite stops accepting for good after 16 refused connections.
+#[test]
+fn the_peer_port_accepts_connections_while_the_member_asks_its_peers() {
+    for state in ["new", "existing"] {
+        let folder = TempDir::for_cluster("early-port");
+        let peer = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let launch = Launch::new(&our_etcd(), &folder.join("m2"));
+        let address = peer.local_addr().expect("it is bound");
+        let both = format!("--initial-cluster=m1=http://{address},m2={}", launch.peer_url());
+        let server = launch.with_flags(&["--name=m2", &both, &format!("--initial-cluster-state={state}")]).spawn();
+        let _unanswered = peer.accept().expect("the member asks its peer");
+        let mut stream = std::net::TcpStream::connect(("127.0.0.1", server.launch().peer_port)).expect(state);
+        stream.set_read_timeout(Some(PATIENCE)).expect("the timeout is not zero");
+        assert_eq!(std::io::Read::read(&mut stream, &mut [0]).expect(state), 0, "{state}");
+    }
+}
+
 /// Longer than etcd waits for all of it.
 const LATE: Duration = Duration::from_millis(2500);
 

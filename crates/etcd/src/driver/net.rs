@@ -139,14 +139,6 @@ fn client_addresses(config: &Config) -> [(&[Url], Offer); 3] {
     ]
 }
 
-/// A peer address that is ours and answers nobody yet: members that are founded together, and ask each other whether
-/// there is a cluster already, shall not wait for one another.
-pub struct Reserved<'a> {
-    url: &'a Url,
-    /// `None`: a socket file, which can't be had without listening on it.
-    socket: Option<TcpSocket>,
-}
-
 /// Where peers are served, and as what.
 pub struct PeerListener<'a> {
     url: &'a Url,
@@ -158,44 +150,57 @@ enum PeerSocket {
     Unix(std::os::unix::net::UnixListener),
 }
 
-/// Takes all peer addresses, as [`bind_all`], without listening on them.
+/// Listens on all peer addresses. Connections wait in the backlog until [`serve_peers`].
 ///
 /// # Errors
 /// The address that can't be bound, in Go's words.
-pub fn reserve_peers(config: &Config) -> Result<Vec<Reserved<'_>>, Fatal> {
-    let reserve = |url| match Url::socket_path(url) {
-        Some(_) => Ok(Reserved { url, socket: None }),
-        None => {
-            let socket = tcp_socket(url, config).map_err(|e| bind_failed("tcp", url.authority(), &e))?;
-            Ok(Reserved { url, socket: Some(socket) })
-        }
-    };
-    config.listen_peer_urls.iter().map(reserve).collect()
-}
-
-/// Begins to listen; who connects waits until [`serve_peers`].
-///
-/// # Errors
-/// The address that can't be bound, in Go's words.
-pub fn listen_to_peers<'a>(reserved: Vec<Reserved<'a>>) -> Result<Vec<PeerListener<'a>>, Fatal> {
+pub fn listen_to_peers(config: &Config) -> Result<Vec<PeerListener<'_>>, Fatal> {
     let runtime = single_threaded().map_err(|e| Fatal::new(format!("cannot start the network: {e}")))?;
     let _entered = runtime.enter();
-    let listen = |Reserved { url, socket }: Reserved<'_>| match (socket, url.socket_path()) {
-        (Some(socket), _) => {
-            let listener = socket.listen(BACKLOG).and_then(tokio::net::TcpListener::into_std);
+    let listen = |url: &Url| match url.socket_path() {
+        None => {
+            let listener = tcp_socket(url, config).and_then(|socket| socket.listen(BACKLOG)?.into_std());
             listener.map(PeerSocket::Tcp).map_err(|e| bind_failed("tcp", url.authority(), &e))
         }
-        (None, path) => {
-            let path = path.unwrap_or_default();
+        Some(path) => {
             let listener = bind_unix(&path).and_then(UnixListener::into_std);
             listener.map(PeerSocket::Unix).map_err(|e| bind_failed("unix", &path, &e))
         }
     };
-    let listen = |reserved: Reserved<'a>| {
-        let url = reserved.url;
-        listen(reserved).map(|socket| PeerListener { url, socket })
-    };
-    reserved.into_iter().map(listen).collect()
+    config.listen_peer_urls.iter().map(|url| listen(url).map(|socket| PeerListener { url, socket })).collect()
+}
+
+/// Runs `work` while accepting and immediately closing every connection to `listeners`.
+///
+/// Members that start together ask each other about the cluster. Leaving those connections in the backlog would make them
+/// wait for one another. Refusing them would make a proxy in front of the port treat the member as down, although a Go
+/// member listens from the start.
+///
+/// # Errors
+/// The operating system provided no thread or file descriptor.
+pub fn close_connections_during<T>(listeners: &[PeerListener<'_>], work: impl FnOnce() -> T) -> Result<T, Fatal> {
+    let failed = |e: io::Error| Fatal::new(format!("cannot start the network: {e}"));
+    let runtime = single_threaded().map_err(failed)?;
+    for listener in listeners {
+        let _entered = runtime.enter();
+        match &listener.socket {
+            PeerSocket::Tcp(socket) => {
+                let socket = socket.try_clone().and_then(tokio::net::TcpListener::from_std).map_err(failed)?;
+                runtime.spawn(async move { while socket.accept().await.is_ok() {} })
+            }
+            PeerSocket::Unix(socket) => {
+                let socket = socket.try_clone().and_then(UnixListener::from_std).map_err(failed)?;
+                runtime.spawn(async move { while socket.accept().await.is_ok() {} })
+            }
+        };
+    }
+    let (working, done) = tokio::sync::oneshot::channel::<()>();
+    let closer = super::spawn("peer-closer", move || drop(runtime.block_on(done)))?;
+    let result = work();
+    drop(working);
+    // A panic in that thread has already been logged.
+    drop(closer.join());
+    Ok(result)
 }
 
 /// Starts the peer thread and serves peers.

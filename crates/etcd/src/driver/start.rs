@@ -66,12 +66,12 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
     let had_log = crate::config::has_log(config);
     events::starting(config, had_log);
     let listeners = net::bind_all(config, &credentials)?;
-    let reserved = net::reserve_peers(config)?;
-    let (beginning, remotes) = match join::start(config, connector) {
+    let peer_listeners = net::listen_to_peers(config)?;
+    let (beginning, remotes) = match net::close_connections_during(&peer_listeners, || join::start(config, connector))?
+    {
         Ok(start) => (Ok(start.beginning), start.remotes),
         Err(why) => (Err(why), Vec::new()),
     };
-    let peer_listeners = net::listen_to_peers(reserved)?;
     let collector = Collector::of(config)?;
     super::summary::log(config, had_log);
     let boot = boot_config(config, beginning, clock)?;
