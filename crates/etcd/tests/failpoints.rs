@@ -318,7 +318,8 @@ fn what_was_acknowledged_survives_a_panic_at_every_place() {
 }
 
 /// What a member comes by that joins and gets the leader's database.
-const JOINING: [&str; 6] = [
+const JOINING: [&str; 7] = [
+    "snapDBRenameBeforeDirSync",
     "raftDropHeartbeat",
     "raftBeforeFollowerSend",
     "applyBeforeOpenSnapshot",
@@ -408,6 +409,36 @@ fn a_member_joins_whatever_panics_meanwhile() {
         let joining: Vec<_> = JOINING.iter().map(|point| scope.spawn(|| joins(point))).collect();
         joining.into_iter().for_each(|thread| thread.join().expect("it joins"));
     });
+}
+
+#[test]
+fn a_snapshot_whose_directory_sync_fails_is_sent_again() {
+    let two = Two::found("dir-sync");
+    let channel = wait(two.first.channel());
+    for n in 100..230 {
+        wait(put(&channel, &format!("k{n}"))).expect("a put is served");
+    }
+    two.add(true);
+    let mut second = two.second("snapDBDirSyncError=1*return(\"injected failure\")");
+    assert!(second.line_with("failed to save incoming database snapshot").contains("injected failure"));
+    second.line_with("ready to serve client requests");
+    assert_eq!(wait(async { keys_here(&second.channel().await).await }), wait(keys(&channel)));
+}
+
+#[test]
+fn a_keepalive_times_out_while_the_core_is_blocked() {
+    let folder = Folder::new("blocked");
+    let mut member =
+        Member::start_with(&folder.0, &["--heartbeat-interval=10".into(), "--election-timeout=100".into()]);
+    let channel = wait(member.channel());
+    let grant = pb::LeaseGrantRequest { ttl: 100, id: 0 };
+    let id = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant)).expect("a lease").id;
+    member.arm("raftBeforeSave", "sleep(\"1h\")");
+    let outcome = wait(async {
+        let request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
+        open::<_, pb::LeaseKeepAliveResponse>(&channel, "Lease/LeaseKeepAlive", request).await?.message().await
+    });
+    assert_eq!(outcome.expect_err("the core cannot renew").message(), "etcdserver: request timed out");
 }
 
 #[test]

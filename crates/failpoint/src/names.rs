@@ -28,6 +28,7 @@ const LEASEHTTP: &str = "go.etcd.io/etcd/server/v3/lease/leasehttp";
 const MEMBERSHIP: &str = "go.etcd.io/etcd/server/v3/etcdserver/api/membership";
 const RAFTHTTP: &str = "go.etcd.io/etcd/server/v3/etcdserver/api/rafthttp";
 const SERVER: &str = "go.etcd.io/etcd/server/v3/etcdserver";
+const SNAP: &str = "go.etcd.io/etcd/server/v3/etcdserver/api/snap";
 const V3RPC: &str = "go.etcd.io/etcd/server/v3/etcdserver/api/v3rpc";
 const STORAGE: &str = "go.etcd.io/etcd/server/v3/storage";
 const BACKEND: &str = "go.etcd.io/etcd/server/v3/storage/backend";
@@ -43,7 +44,7 @@ const fn text(package: &'static str, name: &'static str) -> Point {
 }
 
 /// All of them.
-pub static POINTS: [Point; 51] = [
+pub static POINTS: [Point; 53] = [
     unit(SERVER, "raftBeforeLeaderSend"),
     unit(SERVER, "raftBeforeFollowerSend"),
     unit(RAFTHTTP, "raftDropHeartbeat"),
@@ -59,6 +60,8 @@ pub static POINTS: [Point; 51] = [
     unit(SERVER, "applyAfterOpenSnapshot"),
     unit(SERVER, "raftBeforeApplySnap"),
     unit(SERVER, "raftAfterApplySnap"),
+    unit(SNAP, "snapDBRenameBeforeDirSync"),
+    text(SNAP, "snapDBDirSyncError"),
     unit(MEMBERSHIP, "afterIsMemberExist"),
     unit(LEASEHTTP, "beforeServeHTTPLeaseRenew"),
     unit(LEASEHTTP, "beforeLookupWhenForwardLeaseTimeToLive"),

@@ -115,7 +115,6 @@ impl LogWriter {
     }
 
     fn append(&mut self, message: Message) -> Result<(), Fatal> {
-        failpoint::point!("raftBeforeSave");
         let state = match message.term {
             0 => HardState::default(),
             term => HardState { term, vote: message.vote, commit: message.commit },

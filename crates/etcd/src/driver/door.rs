@@ -15,8 +15,12 @@ use server::{Request, Response, Who};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::TrySendError;
+use std::time::Duration;
 use store::auth::Wish;
 use tokio::sync::{Notify, oneshot, watch};
+
+/// Added to the request timeout for [`Door::keep_alive`], so that the core's more specific errors arrive first.
+const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(1);
 
 /// Hands requests of one network thread to the core's.
 #[derive(Clone)]
@@ -139,6 +143,37 @@ impl Door {
         answer.await.unwrap_or(Err(api::Error::Stopped))
     }
 
+    /// Renews a lease, with a deadline that is enforced on the network thread. Keepalive streams have no client deadline, so
+    /// a client of a member whose core is blocked would otherwise wait until its leases expire instead of failing over.
+    fn keep_alive(&self, caller: Caller, request: Request) -> Answer {
+        let (out, renewed) = oneshot::channel();
+        let ticket = Ticket::unary(out, self.home);
+        #[cfg(not(feature = "failpoints"))]
+        self.admit(caller, ticket, request);
+        // The renewal is atomic on the core, so a revocation can only overtake it here.
+        #[cfg(feature = "failpoints")]
+        {
+            let door = self.clone();
+            let pause = tokio::task::spawn_blocking(|| {
+                failpoint::point!("beforeCheckpointInLeaseRenew");
+            });
+            tokio::spawn(async move {
+                drop(pause.await);
+                door.admit(caller, ticket, request);
+            });
+        }
+        let (out, answer) = oneshot::channel();
+        let renewed = tokio::time::timeout(self.shared.timeout + KEEP_ALIVE_GRACE, renewed);
+        tokio::spawn(async move {
+            let outcome = match renewed.await {
+                Ok(outcome) => outcome.unwrap_or(Err(api::Error::Stopped)),
+                Err(_) => Err(api::Error::Timeout),
+            };
+            drop(out.send(outcome));
+        });
+        answer
+    }
+
     fn log_in(&self, request: pb::AuthenticateRequest) -> Answer {
         let (mut out, answer) = oneshot::channel();
         let door = self.clone();
@@ -163,6 +198,9 @@ impl rpc::Member for Door {
     fn call(&self, caller: Caller, request: Request) -> Answer {
         if let Request::Authenticate(request) = request {
             return self.log_in(request);
+        }
+        if let Request::LeaseKeepAlive(_) = request {
+            return self.keep_alive(caller, request);
         }
         let (out, answer) = oneshot::channel();
         self.admit(caller, Ticket::unary(out, self.home), request);

@@ -58,6 +58,8 @@ impl Incoming {
     /// Gives it its name.
     fn keep(&self) -> io::Result<()> {
         std::fs::rename(&self.temporary, &self.path).map_err(failed("rename to", &self.path))?;
+        failpoint::point!("snapDBRenameBeforeDirSync");
+        failpoint::point!("snapDBDirSyncError", |v| return Err(io::Error::other(v.to_string())));
         let dir = self.path.parent().unwrap_or(Path::new("/"));
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed("sync", dir))
     }

@@ -80,11 +80,7 @@ impl<T> Member<T> {
         if let Err(e) = access::check_renewal(who, lease, &self.applied, &mut self.looked) {
             return self.reply(ticket, Err(e));
         }
-        let renewal = self.lessor.renew(lease, self.now_ms);
-        if matches!(renewal, Renewal::Renewed { .. }) {
-            failpoint::point!("beforeCheckpointInLeaseRenew");
-        }
-        match renewal {
+        match self.lessor.renew(lease, self.now_ms) {
             Renewal::Renewed { clear_checkpoint: true, .. } => {
                 let checkpoints = vec![pb::LeaseCheckpoint { id: lease, remaining_ttl: 0 }];
                 let request = pb::LeaseCheckpointRequest { checkpoints };

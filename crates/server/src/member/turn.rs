@@ -85,6 +85,7 @@ impl<T> Member<T> {
         self.submit_held();
         self.ask_read_index();
         let mut work = Work::default();
+        let overlay_bytes = self.store.overlay_bytes();
         loop {
             self.hand_out();
             if self.committed.is_empty() || work.is_enough() {
@@ -96,9 +97,15 @@ impl<T> Member<T> {
         self.note_leader();
         self.follow_leadership();
         if work.applied > 0 {
-            failpoint::point!("beforeWritebackBuf");
+            // As in etcd, entries that write nothing to the backend, such as logins, do not reach these failpoints.
+            let wrote = self.store.overlay_bytes() != overlay_bytes;
+            if wrote {
+                failpoint::point!("beforeWritebackBuf");
+            }
             self.publish_at(mark);
-            failpoint::point!("afterWritebackBuf");
+            if wrote {
+                failpoint::point!("afterWritebackBuf");
+            }
         }
         if self.store.is_half_way() {
             self.release_reads();
@@ -122,6 +129,7 @@ impl<T> Member<T> {
             if self.raft.leader() == self.member_id {
                 failpoint::point!("raftBeforeLeaderSend");
             }
+            failpoint::point!("raftBeforeSave");
             for message in ready.messages {
                 self.route(message);
             }
