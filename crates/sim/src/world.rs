@@ -131,7 +131,7 @@ impl Plan {
             pause_ms: [0, 3_000, 20_000, 900_000, 3 * 3_600_000][rng.below(5) as usize],
             downtime_ms: [0, 2_000, 60_000, 5 * 3_600_000][rng.below(4) as usize],
             big_values: rng.one_in(3),
-            snapshot_count: 5 + rng.below(40),
+            snapshot_count: 5 << rng.below(6),
             checkpoint_bytes: 1 << (10 + rng.below(6)),
             checkpoint_ms: 200 + rng.below(2000),
             unwritten_bytes: if rng.one_in(8) { 2048 << rng.below(4) } else { usize::MAX },

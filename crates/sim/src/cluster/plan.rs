@@ -163,7 +163,7 @@ impl Plan {
             streams: rng.below(4),
             ttl: [(1, 6), (2, 60), (500, 4000)][rng.below(3) as usize],
             big_values: rng.one_in(4),
-            snapshot_count: 5 + rng.below(60),
+            snapshot_count: 5 << rng.below(7),
             catchup_entries: 1 + rng.below(30),
             release_entries: 1 + rng.below(100),
             release_delay_ms: [500, 5_000, 30_000][rng.below(3) as usize],
