@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use tonic::Status;
 
 /// How long a cluster may take to agree on something.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Two members named m1 and m2, of which the second has flags of its own.
 struct Pair {
@@ -109,7 +109,7 @@ fn refused_by_go(launch: &Launch) -> String {
 }
 
 async fn put_soon(server: &Server, key: &str) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     let wire = Wire::connect(&server.client_url()).await;
     loop {
         let done: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put(key, "v")).await;
@@ -210,7 +210,7 @@ async fn who_joins_may_name_the_members_otherwise() {
 /// Starts a member beside a different cluster and returns the hint that it logs. Then stops it and removes its data.
 fn bootstrap_hint(launch: &Launch) -> String {
     let server = launch.spawn();
-    assert!(server.wait_for_log("starting etcd server", PATIENCE), "{}", server.log());
+    assert!(server.wait_for_log("starting etcd server", TIMEOUT), "{}", server.log());
     let log = server.log();
     server.kill();
     std::fs::remove_dir_all(&launch.data_dir).expect("the member created its data directory");
@@ -230,11 +230,11 @@ async fn a_cluster_can_be_rebuilt_member_by_member_on_its_addresses() {
         server.kill();
         std::fs::remove_dir_all(&launch.data_dir).expect("the member had a data directory");
         let server = launch.with_flags(&["--initial-cluster-token=rebuilt"]).spawn();
-        assert!(server.wait_for_log("starting etcd server", PATIENCE), "{}", server.log());
+        assert!(server.wait_for_log("starting etcd server", TIMEOUT), "{}", server.log());
         new.push(server);
     }
     for server in &new {
-        assert!(server.wait_for_log("ready to serve client requests", PATIENCE), "{}", server.log());
+        assert!(server.wait_for_log("ready to serve client requests", TIMEOUT), "{}", server.log());
     }
     put_soon(&new[0], "new").await;
     assert_eq!(keys(&new[0]).await, ["new"]);
@@ -247,7 +247,7 @@ async fn a_member_without_its_data_can_rejoin_to_restore_the_quorum() {
     let mut servers = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}")).members;
     put_soon(&servers[0], "k").await;
     let cluster_version = || oxetcd_tests::web::send(&servers[0].client_address(), "GET", "/version", &[], "").json();
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while cluster_version()["etcdcluster"] == "not_decided" {
         assert!(Instant::now() < end, "the cluster has no version");
         put_soon(&servers[0], "k").await;
@@ -257,7 +257,7 @@ async fn a_member_without_its_data_can_rejoin_to_restore_the_quorum() {
     // The restart makes the survivor forget how much of the log the other member had acknowledged.
     servers.remove(0).stop();
     let survivor = launches[0].spawn();
-    assert!(survivor.wait_for_log("starting etcd server", PATIENCE), "{}", survivor.log());
+    assert!(survivor.wait_for_log("starting etcd server", TIMEOUT), "{}", survivor.log());
     let rejoining = launches[1].clone().with_flags(&["--initial-cluster-state=existing"]);
     let rejoined = rejoining.try_start().unwrap_or_else(|r| panic!("{r}"));
     assert!(rejoined.log().contains("rejoining under an existing member ID without its data"), "{}", rejoined.log());
@@ -327,7 +327,7 @@ async fn founders_with_other_flags_are_told_so() {
     let launches = plan(&our_etcd(), folder.path(), 2);
     // Alone it is no quorum: it founds, and waits.
     let first = launches[0].clone().with_flags(&["--election-timeout=500"]).spawn();
-    assert!(first.wait_for_log("starting etcd server", PATIENCE), "{}", first.log());
+    assert!(first.wait_for_log("starting etcd server", TIMEOUT), "{}", first.log());
     let text = bootstrap_hint(&launches[1].clone().with_flags(&["--initial-cluster-token=other"]));
     assert!(text.contains("is bootstrapping cluster") && text.contains("--initial-cluster-token"), "{text}");
     let second = launches[1].try_start().unwrap_or_else(|r| panic!("{r}"));
@@ -347,7 +347,7 @@ fn the_peer_port_accepts_connections_while_the_member_asks_its_peers() {
         let server = launch.with_flags(&["--name=m2", &both, &format!("--initial-cluster-state={state}")]).spawn();
         let _unanswered = peer.accept().expect("the member asks its peer");
         let mut stream = std::net::TcpStream::connect(("127.0.0.1", server.launch().peer_port)).expect(state);
-        stream.set_read_timeout(Some(PATIENCE)).expect("the timeout is not zero");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("the timeout is not zero");
         assert_eq!(std::io::Read::read(&mut stream, &mut [0]).expect(state), 0, "{state}");
     }
 }
@@ -418,7 +418,7 @@ fn stopped(server: Server) -> Launch {
 
 /// The place of the member that leads.
 async fn leader_of(cluster: &Cluster) -> usize {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while Instant::now() < end {
         for (n, member) in cluster.members.iter().enumerate() {
             let status = status(member).await;
@@ -436,7 +436,7 @@ async fn status(server: &Server) -> pb::StatusResponse {
 }
 
 async fn wait_for_revision(server: &Server, revision: i64) {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIMEOUT;
     while status(server).await.header.expect("a header").revision < revision {
         assert!(Instant::now() < end, "revision {revision} is not reached; log:\n{}", server.log());
         tokio::task::yield_now().await;

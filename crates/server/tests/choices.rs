@@ -258,7 +258,7 @@ fn an_idle_member_flushes_at_once_within_its_allowance() {
             world.pass();
             world.finish_jobs();
         }
-        // The clock stands still from here, so only the allowance and one expired interval can start checkpoints.
+        // Time does not advance from here, so only the allowance and one expired interval can start checkpoints.
         let flushed = (0..20).map(|_| {
             world.ask("put", put(1));
             let flushed = world.jobs.iter().any(CheckpointJob::is_commit);

@@ -19,7 +19,7 @@ use std::time::Duration;
 use store::auth::Wish;
 use tokio::sync::{Notify, oneshot, watch};
 
-/// Added to the request timeout for [`Door::keep_alive`], so that the core's more specific errors arrive first.
+/// Added to the request timeout for keepalives, so that the core's more specific errors arrive first.
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(1);
 
 /// Hands requests of one network thread to the core's.
@@ -153,13 +153,13 @@ impl Door {
         // The renewal is atomic on the core, so a revocation can only overtake it here.
         #[cfg(feature = "failpoints")]
         {
-            let door = self.clone();
+            let this = self.clone();
             let pause = tokio::task::spawn_blocking(|| {
                 failpoint::point!("beforeCheckpointInLeaseRenew");
             });
             tokio::spawn(async move {
                 drop(pause.await);
-                door.admit(caller, ticket, request);
+                this.admit(caller, ticket, request);
             });
         }
         let (out, answer) = oneshot::channel();

@@ -2,7 +2,7 @@
 //! joins one that runs.
 //!
 //! ```text
-//! flags, DNS ─► who is named ─┬─ new ──────► no peer knows this member as having served ─► founders
+//! flags, DNS ─► who is named ─┬─ new ──────► this member has not served ─► the initial members
 //!                             │                                     or the registry's ─┘
 //!                             └─ existing ─► who is in it, and in which version ────────► what it has for this member
 //! ```
