@@ -81,17 +81,19 @@ fn fine() -> HeaderMap {
 }
 
 /// A message with its prefix.
-pub(crate) fn frame(message: &impl Message, gzip: bool) -> Result<Bytes, Status> {
+pub(crate) fn frame(message: &(impl Message + 'static), gzip: bool) -> Result<Bytes, Status> {
     let mut out = Vec::new();
     append(&mut out, message, gzip)?;
     Ok(out.into())
 }
 
 /// Adds a message with its prefix, or nothing where it can't be sent. As grpc-go: an empty message is never compressed.
-pub(crate) fn append(out: &mut Vec<u8>, message: &impl Message, gzip: bool) -> Result<(), Status> {
+pub(crate) fn append(out: &mut Vec<u8>, message: &(impl Message + 'static), gzip: bool) -> Result<(), Status> {
     let length = message.encoded_len();
     if gzip && length > 0 {
-        return append_packed(out, &message.encode_to_vec());
+        let mut plain = Vec::with_capacity(length);
+        api::wire::encode(message, &mut plain);
+        return append_packed(out, &plain);
     }
     let prefix = sendable(length)?.to_be_bytes();
     match out.is_empty() {
@@ -101,7 +103,7 @@ pub(crate) fn append(out: &mut Vec<u8>, message: &impl Message, gzip: bool) -> R
     }
     out.put_u8(0);
     out.put_slice(&prefix);
-    message.encode_raw(out);
+    api::wire::encode(message, out);
     Ok(())
 }
 
@@ -192,7 +194,7 @@ pub(crate) trait Flow: Send {
 
 impl Body {
     /// A message and the trailers of a call that went well.
-    pub fn of(message: &impl Message, gzip: bool) -> Result<Body, Status> {
+    pub fn of(message: &(impl Message + 'static), gzip: bool) -> Result<Body, Status> {
         frame(message, gzip).map(Body::message)
     }
 

@@ -214,7 +214,7 @@ async fn seen(response: ResponseFuture) -> Seen {
     seen
 }
 
-fn framed(message: &impl prost::Message) -> Vec<u8> {
+fn framed(message: &(impl prost::Message + 'static)) -> Vec<u8> {
     crate::answers::frame(message, false).unwrap().into()
 }
 
