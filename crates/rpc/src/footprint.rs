@@ -8,6 +8,8 @@ use prost::encoding::{WireType, decode_key, decode_varint};
 
 /// Bytes per comparison or operation of a Txn. The factor covers the growth of vectors and the operation's response.
 const TXN_ELEMENT: usize = 2 * size_of::<pb::RequestOp>() + size_of::<pb::Compare>() / 2;
+/// Extra elements counted for each nested transaction, because a vector of one element allocates space for four.
+const NESTED_TXN_ELEMENTS: usize = 2;
 /// Encoded size of the smallest element of a repeated field: a tag and a length.
 const ELEMENT_MIN: usize = 2;
 /// Field number of `RequestOp.request_txn`.
@@ -67,6 +69,9 @@ fn scan_txn(mut message: &[u8]) -> Option<usize> {
         let in_txn = enclosing.len() % 2 == 0;
         // The fields of `TxnRequest` are `compare`, `success` and `failure`.
         elements += usize::from(in_txn && field <= 3);
+        if !in_txn && field == REQUEST_TXN {
+            elements += NESTED_TXN_ELEMENTS;
+        }
         if wire_type == WireType::LengthDelimited && matches!((in_txn, field), (true, 2 | 3) | (false, REQUEST_TXN)) {
             enclosing.push(std::mem::replace(&mut message, payload));
         }
@@ -89,7 +94,7 @@ mod tests {
             failure: vec![pb::RequestOp::default(); 2],
         };
         let outer = pb::TxnRequest { failure: vec![op(Request::RequestTxn(inner.clone())); 2], ..inner };
-        assert_eq!(scan_txn(&outer.encode_to_vec()), Some(6 + 2 * 6));
+        assert_eq!(scan_txn(&outer.encode_to_vec()), Some(6 + 2 * (6 + NESTED_TXN_ELEMENTS)));
     }
 
     #[test]

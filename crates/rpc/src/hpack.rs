@@ -21,6 +21,10 @@ use std::collections::VecDeque;
 
 /// Maximum size of a request's header list, in bytes. This is grpc-go's default.
 pub(crate) const HEADER_LIST_MAX: usize = 16 << 20;
+
+/// Maximum number of bytes that rewriting may add to a header block. Rewriting replaces each one-byte reference to the
+/// dynamic table with the whole field, so only a block that repeats references can come near this limit.
+const EXPANSION_MAX: usize = 16 * TABLE_MAX;
 /// Size of the dynamic table, in bytes. We do not change the default of `SETTINGS_HEADER_TABLE_SIZE`.
 const TABLE_MAX: usize = 4096;
 /// Bytes that a field counts in addition to its name and value (RFC 7541, section 4.1).
@@ -156,8 +160,8 @@ struct Field<'a> {
 impl HeaderFilter {
     /// Filters a complete header block.
     ///
-    /// Returns `None` if the block is not valid HPACK or far exceeds [`HEADER_LIST_MAX`]. The connection must then be
-    /// closed, because the state of the client's table is unknown.
+    /// Returns `None` if the block is not valid HPACK, far exceeds [`HEADER_LIST_MAX`] or would grow by more than
+    /// [`EXPANSION_MAX`]. The connection must then be closed, because the state of the client's table is unknown.
     pub fn filter(&mut self, block: &[u8]) -> Option<Filtered> {
         let mut rest = block;
         while rest.first().is_some_and(|first| first & 0xe0 == 0x20) {
@@ -190,6 +194,9 @@ impl HeaderFilter {
                     // The content type, which decides whether to keep this field, may come later.
                     Kind::ContentLength => content_lengths.extend(field.parts.concat()),
                     _ => field.parts.iter().for_each(|part| out.extend_from_slice(part)),
+                }
+                if out.len() + content_lengths.len() > block.len() + EXPANSION_MAX {
+                    return None;
                 }
             }
             if let Some(entry) = field.entry {

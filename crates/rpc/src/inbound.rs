@@ -73,6 +73,8 @@ impl Inbound {
         rest: &mut Vec<u8>,
         mut observe: impl FnMut(Frame, usize),
     ) -> Result<usize, GoAway> {
+        // Many small header blocks in one read must not add up to an output without bound.
+        let output_max = input.len() + self.buffered() + HEADER_LIST_MAX;
         let mut joined = std::mem::take(&mut self.partial);
         let mut out = Output { unchanged: 0, diverged: !joined.is_empty(), rest };
         let mut input = input;
@@ -105,6 +107,9 @@ impl Inbound {
             }
             let Some((whole, after)) = input.split_at_checked(FRAME_HEADER_LEN + frame.len) else { break };
             self.filter_header_frame(frame, whole, &mut out, &mut observe)?;
+            if out.rest.len() > output_max {
+                return Err(GoAway::BAD_HEADER_BLOCK);
+            }
             input = after;
         }
         self.partial = input.to_vec();

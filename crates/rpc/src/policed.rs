@@ -302,6 +302,7 @@ impl<S> Policed<S> {
                 http2.state.open_cost + http2.state.backlog * BACKLOG_FRAME_COST + http2.inbound.buffered()
             }
         };
+        let cost = cost + self.unread.capacity();
         self.claim.hold_in(&CONNECTIONS, cost - cost % CHARGE_STEP).is_ok()
     }
 

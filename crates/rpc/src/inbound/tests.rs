@@ -118,3 +118,19 @@ fn undecodable_and_hugely_expanding_blocks_end_the_connection() {
         assert_eq!(result, Err(GoAway::BAD_HEADER_BLOCK), "{:?}", &block[..block.len().min(8)]);
     }
 }
+
+#[test]
+fn rewriting_cannot_amplify_the_input_without_bound() {
+    let headers = |block: &[u8]| {
+        let mut frame = Vec::new();
+        frames::write_frame(&mut frame, frames::HEADERS, frames::END_HEADERS, 1, block);
+        frame
+    };
+    // `te: x` starts the rewriting. The second field, with a value of 4,000 bytes, enters the dynamic table.
+    let first = headers(&[&b"\x00\x02te\x01x\x40\x01a\x7f\xa1\x1e"[..], &[b'v'; 4000]].concat());
+    let filter = |more: Vec<u8>| Inbound::default().filter(&[first.clone(), more].concat(), &mut Vec::new(), |_, _| ());
+    // Each 0xbe refers to that field.
+    assert!(filter(headers(&[0xbe; 10]).repeat(100)).is_ok());
+    assert!(filter(headers(&[0xbe; 1000])).is_err());
+    assert!(filter(headers(&[0xbe; 10]).repeat(1000)).is_err());
+}
