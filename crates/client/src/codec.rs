@@ -49,7 +49,9 @@ impl<E, D: Message> Decoder for Codec<E, D> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<D>, Status> {
-        let message = wire::decode(buffer.copy_to_bytes(buffer.remaining()));
+        let bytes = buffer.copy_to_bytes(buffer.remaining());
+        // The response to the most deeply nested request has one more level than `wire::decode` allows.
+        let message = if D::NAME == "TxnResponse" { wire::decode_stored(bytes) } else { wire::decode(bytes) };
         message.map(Some).map_err(|e| Status::internal(format!("grpc: failed to unmarshal the received message: {e}")))
     }
 }
