@@ -74,26 +74,41 @@ async fn replays(side: &mut Side) {
 }
 
 async fn live(side: &mut Side) {
+    const NO_PUTS: &str = "live without puts";
+    const NO_DELETES: &str = "live without deletes";
     let everything = || ask::watch(ask::FROM, ask::FROM);
-    let mut plain = watched(side, everything(), 1).await;
-    let mut prev = watched(side, pb::WatchCreateRequest { prev_kv: true, ..everything() }, 1).await;
-    let mut no_put = watched(side, pb::WatchCreateRequest { filters: vec![0], ..everything() }, 1).await;
-    let mut no_delete = watched(side, pb::WatchCreateRequest { filters: vec![1], ..everything() }, 1).await;
-    let mut one = watched(side, ask::watch("one", ""), 1).await;
-    put(side, ask::put("one", "1")).await;
-    put(side, ask::put("one", "2")).await;
+    let mut streams = Vec::new();
+    for (what, request) in [
+        ("live", everything()),
+        ("live with prev_kv", pb::WatchCreateRequest { prev_kv: true, ..everything() }),
+        ("live on one key", ask::watch("one", "")),
+        (NO_PUTS, pb::WatchCreateRequest { filters: vec![0], ..everything() }),
+        (NO_DELETES, pb::WatchCreateRequest { filters: vec![1], ..everything() }),
+    ] {
+        streams.push((what, watched(side, request, 1).await));
+    }
+    // Each response is read before the next write, because a server may combine several revisions in one response.
+    for value in ["1", "2"] {
+        put(side, ask::put("one", value)).await;
+        expect_on_all(side, &mut streams, Some(NO_PUTS)).await;
+    }
     delete(side, ask::delete("one", "")).await;
+    expect_on_all(side, &mut streams, Some(NO_DELETES)).await;
     delete(side, ask::delete("one", "")).await;
     let ops = vec![ask::put("one", "3").op(), ask::put("two", "1").op(), ask::delete("a", "").op()];
     txn(side, ask::txn(vec![], ops, vec![])).await;
+    expect_on_all(side, &mut streams, None).await;
     delete(side, pb::DeleteRangeRequest { prev_kv: true, ..ask::delete("one", "two\0") }).await;
-    expect(side, &mut plain, "live", 5).await;
-    expect(side, &mut prev, "live with prev_kv", 5).await;
-    expect(side, &mut no_put, "live without puts", 3).await;
-    expect(side, &mut no_delete, "live without deletes", 3).await;
-    expect(side, &mut one, "live on one key", 5).await;
-    for stream in [&mut plain, &mut prev, &mut no_put, &mut no_delete, &mut one] {
+    expect_on_all(side, &mut streams, Some(NO_DELETES)).await;
+    for (_, stream) in &mut streams {
         expect_silence(side, stream, "live").await;
+    }
+}
+
+/// Records one response from every stream other than the one named by `except`.
+async fn expect_on_all(side: &mut Side, streams: &mut [(&str, Stream)], except: Option<&str>) {
+    for (what, stream) in streams.iter_mut().filter(|(what, _)| Some(*what) != except) {
+        expect(side, stream, what, 1).await;
     }
 }
 
