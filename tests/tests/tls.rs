@@ -907,7 +907,9 @@ fn certificates_of_its_own_last_as_many_years_as_were_asked_for() {
     let metrics = format!("--listen-metrics-urls=http://{plain}");
     let _server = launch.with_flags(&["--auto-tls", "--self-signed-cert-validity=3", &metrics]).start();
     let page = oxetcd_tests::web::send(&plain, "GET", "/metrics", &[], "").body;
-    let line = page.lines().find(|line| line.starts_with("oxetcd_tls_certificate_expiry_days{side=\"client\""));
+    let line = page
+        .lines()
+        .find(|line| line.starts_with("oxetcd_tls_certificate_expiry_days{") && line.contains("side=\"client\""));
     let days = line.and_then(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
     assert!(days.is_some_and(|days| (3.0 * 365.0 - 2.0..=3.0 * 366.0).contains(&days)), "{days:?}: {page}");
 }

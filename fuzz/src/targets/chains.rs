@@ -30,8 +30,9 @@ pub const CHAINS: Target = Target {
     corpus: || {
         let chains: [&[&[u8]]; 5] =
             [&[VERSION_1], &[ANY_PURPOSE], &[AUTHORITY, BETWEEN], &[ROOT], &[AUTHORITY, VERSION_1, ROOT, BETWEEN]];
-        // This one has name constraints, policies and every form of alternative name.
-        let extensions = shown(&[include_bytes!("../../corpus/chain/extensions.der")]);
+        // The second certificate is parsed but not needed. It has name constraints, policies and every form of
+        // alternative name.
+        let extensions = shown(&[ANY_PURPOSE, include_bytes!("../../corpus/chain/extensions.der")]);
         chains.iter().map(|chain| shown(chain)).chain([extensions]).collect()
     },
     run: judge,
