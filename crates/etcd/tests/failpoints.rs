@@ -623,7 +623,8 @@ fn a_defragmentation_that_fails_is_refused_and_the_member_goes_on() {
     for (name, text) in [("defragOpenFileError", "no space"), ("defragdbFail", "some random error")] {
         member.arm(name, &format!("return({text:?})"));
         let refused = wait(defragment(&channel)).expect_err("the failpoint makes it fail");
-        assert_eq!((refused.code(), refused.message()), (tonic::Code::Unknown, text));
+        let expected = format!("{text} (file {})", folder.0.join("data/member/snap/db.tmp.defrag").display());
+        assert_eq!((refused.code(), refused.message()), (tonic::Code::Unknown, expected.as_str()));
         assert_eq!(member.control("DELETE", &format!("/{name}"), ""), (204, String::new()));
         wait(put(&channel, name)).expect("a put is served");
     }
