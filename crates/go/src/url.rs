@@ -193,6 +193,10 @@ fn parse_host(scheme: &str, host: &str) -> Result<Vec<u8>, String> {
     if shown.parse::<Ipv6Addr>().is_err() || zone == b"%" {
         return Err(format!("invalid host: ParseAddr({}): unable to parse IP", quote([address, zone].concat())));
     }
+    // Go accepts such a zone, but prints it with escapes that it then refuses to parse, so no peer could use the URL.
+    if !zone.is_ascii() {
+        return Err(format!("invalid host: the zone {} is not ASCII", quote(&zone[1..])));
+    }
     Ok([b"[", &address[..], &zone, b"]", port.as_bytes()].concat())
 }
 
@@ -323,5 +327,11 @@ mod tests {
     #[test]
     fn only_link_local_addresses_keep_their_zone_for_the_resolver() {
         assert_eq!(["fe80::1%eth0", "::1%lo", "a%b"].map(resolvable), ["fe80::1%eth0", "::1", "a%b"]);
+    }
+
+    #[test]
+    fn a_zone_that_could_not_be_parsed_again_is_refused() {
+        assert!(parse_host("http", "[fe80::1%25eth0]:2380").is_ok());
+        assert!(parse_host("http", "[fe80::1%25éth0]:2380").unwrap_err().contains("is not ASCII"));
     }
 }
