@@ -999,23 +999,23 @@ fn a_command_that_has_time_waits_for_a_leader() {
     let mut seats = Seats::found(&[our_etcd(), our_etcd()], folder.path(), &flags);
     let endpoint = format!("--endpoints={}", seats.server(0).client_address());
     seats.kill(1);
-    let hurried = words(&format!("{endpoint} --command-timeout=200ms get k"));
-    until("a member without a leader", || {
-        let said = ask(&our_etcdctl(), folder.path(), &[], &hurried, b"");
-        said.err.contains("Error: etcdserver: no leader").then_some(())
-    });
+    let hurried = |line| {
+        let line = words(&format!("{endpoint} --command-timeout=200ms {line}"));
+        ask(&our_etcdctl(), folder.path(), &[], &line, b"").err
+    };
+    until("a member without a leader", || hurried("get k").contains("knows no leader").then_some(()));
+    assert!(hurried("put canceled v").contains("Error: context deadline exceeded"));
     let [put, get] = ["put k v", "get k"].map(|line| {
         let mut command = Command::new(our_etcdctl());
         command.arg(&endpoint).arg("--command-timeout=100s").args(words(line));
         Program::start(line, command)
     });
-    for waiting in [&put, &get] {
-        waiting.complains("etcdserver: no leader");
-    }
+    assert!(hurried("get k").contains("Error: context deadline exceeded"));
     seats.start(1);
     put.says("OK");
-    assert_eq!(put.all().matches("no leader").count(), 1, "{}", put.all());
     assert_eq!([put.ends().code(), get.ends().code()], [Some(0); 2]);
+    let said = ask(&our_etcdctl(), folder.path(), &[], &words(&format!("{endpoint} get canceled")), b"");
+    assert_eq!((said.code, said.out.as_str()), (Some(0), ""));
 }
 
 /// Only the command knows what it has half done: it is never left behind.

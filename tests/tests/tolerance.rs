@@ -11,14 +11,11 @@ use oxetcd_tests::wire::{PATIENCE, Wire};
 use prost::Message as _;
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tonic::{Code, Status};
 
 /// Half of what members do by default, so that the test need not wait as long for what must fail.
 const FLAGS: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
-
-/// Well below the 6 s after which requests time out there, well above what a busy machine takes to answer.
-const AT_ONCE: Duration = Duration::from_secs(5);
 
 /// What etcd says where there is no quorum, however it comes to know.
 const REFUSALS: [&str; 4] = [
@@ -144,38 +141,6 @@ async fn three_members_of_gos_do_the_same() {
 
 const HEALTH: &str = "/grpc.health.v1.Health/Check";
 
-/// Waits for its gRPC health.
-async fn health_becomes(wire: &Wire, status: ServingStatus) {
-    let end = Instant::now() + PATIENCE;
-    loop {
-        let found: health::HealthCheckResponse =
-            wire.unary(HEALTH, &health::HealthCheckRequest::default()).await.expect("everybody may ask");
-        if found.status() == status {
-            return;
-        }
-        assert!(Instant::now() < end, "{found:?}, not {status:?}");
-    }
-}
-
-#[tokio::test]
-async fn who_has_no_leader_refuses_at_once_and_is_not_healthy_until_there_is_one() {
-    let folder = TempDir::for_cluster("leaderless");
-    let mut seats = Seats::found(&vec![our_etcd(); 2], folder.path(), &FLAGS);
-    seats.put_soon(0, "before").await;
-    let wire = Wire::connect(&seats.url(0)).await;
-    health_becomes(&wire, ServingStatus::Serving).await;
-    seats.kill(1);
-    health_becomes(&wire, ServingStatus::NotServing).await;
-    let asked = Instant::now();
-    for refused in [seats.put(0, "never").await.err(), reads(&wire, false).await.err()] {
-        assert_eq!(refused.expect("there is no quorum").message(), "etcdserver: no leader");
-    }
-    assert!(asked.elapsed() < AT_ONCE, "not at once: {:?}", asked.elapsed());
-    seats.start(1);
-    health_becomes(&wire, ServingStatus::Serving).await;
-    seats.put_soon(0, "after").await;
-}
-
 /// Who requires a leader (`hasleader`) is told that there is none, on streams that are open, too; others are served what needs
 /// none. So it is with Go's.
 #[tokio::test]
@@ -213,6 +178,10 @@ async fn requires_a_leader(program: &Path) {
     let refused = wire.bytes(ask::RANGE, read.into(), REQUIRED).await.expect_err("there is no leader");
     assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: no leader"));
     assert_eq!(reads(&wire, true).await.expect("it needs none"), 1);
+    // A gRPC liveness probe must not restart a member because its peers are down.
+    let health: health::HealthCheckResponse =
+        wire.unary(HEALTH, &health::HealthCheckRequest::default()).await.expect("a health check");
+    assert_eq!(health.status(), ServingStatus::Serving);
     seats.start(1);
     seats.put_soon(0, "after").await;
     let event: Option<pb::WatchResponse> = does_not.next().await.expect("its stream is open");

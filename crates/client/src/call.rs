@@ -25,8 +25,6 @@ use tonic::{Code, Request, Status, Streaming};
 /// How often a call is sent again at most, and the wait between rounds (clientv3's defaults).
 const ATTEMPTS_MAX: usize = 100;
 const ROUND_WAIT: Duration = Duration::from_millis(25);
-/// The wait between rounds while nobody leads, and the time that the last one has for its answers.
-const LEADER_WAIT: Duration = Duration::from_millis(250);
 /// How often a call that is refused for its token logs in at most. More than once, because a member of Go's refuses a new
 /// token while it is one entry behind the one that the token came with.
 const LOGINS_MAX: u32 = 6;
@@ -328,7 +326,7 @@ impl Client {
         Q: Message + Clone,
         R: Message,
     {
-        let (mut attempt, mut leaderless) = (0, 0);
+        let mut attempt = 0;
         loop {
             self.observe(method, attempt, None, None);
             let Failed { status, link, unsent, over } = match self.attempt(method, request.clone()).await {
@@ -338,21 +336,9 @@ impl Client {
                 }
                 Err(failed) => failed,
             };
-            let waits = self.waits_for_leader(method, &status);
-            // Told once: the next refusals say the same.
-            if !waits || leaderless == 0 {
-                self.observe(method, attempt, link.as_deref(), Some(&status));
-            }
+            self.observe(method, attempt, link.as_deref(), Some(&status));
             if over || self.is_over() {
                 return Err(Error::DeadlineExceeded);
-            }
-            if waits {
-                leaderless += 1;
-                let end = self.deadline.and_then(|deadline| deadline.checked_sub(LEADER_WAIT));
-                if !self.rests(leaderless, LEADER_WAIT, end).await {
-                    return Err(status.into());
-                }
-                continue;
             }
             attempt += 1;
             // Without a connection all endpoints have been tried, patiently.
@@ -364,15 +350,6 @@ impl Client {
                 return Err(Error::DeadlineExceeded);
             }
         }
-    }
-
-    /// Whether a refusal means no more than to ask later: Go's members hold a request until somebody leads, ours answer at
-    /// once. Nothing was proposed then, so that a write may be sent again, too; but for a change of membership, which a member
-    /// may have passed on to a leader that is lost.
-    fn waits_for_leader(&self, method: Method, status: &Status) -> bool {
-        let is_refused = status.message() == api::Error::NoLeader.message();
-        let is_certain = method.repeatable || !method.path.starts_with("/etcdserverpb.Cluster/");
-        is_refused && is_certain && self.deadline.is_some() && !self.require_leader
     }
 
     /// Waits where so many attempts end a round: all endpoints are tried before anyone is asked again. False: `end` comes first.

@@ -93,7 +93,9 @@ impl Pool {
     pub fn new(config: &Config) -> Pool {
         let slots = RwLock::new(config.endpoints.iter().map(|endpoint| Slot::new(endpoint)).collect());
         let setup = Setup { config: config.clone(), secure: config.secure(), news: Notify::new() };
-        Pool { slots, next: AtomicUsize::new(0), setup: Arc::new(setup) }
+        // Start at a random endpoint, as grpc-go's round robin does. Otherwise every etcdctl command would use the first.
+        let first = getrandom::u32().unwrap_or(0) as u16;
+        Pool { slots, next: AtomicUsize::new(first.into()), setup: Arc::new(setup) }
     }
 
     /// Whether connections can be secured, where they have to be.

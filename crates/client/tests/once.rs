@@ -69,38 +69,24 @@ async fn a_write_that_was_not_taken_up_is_sent_again() {
     open.abort();
 }
 
-/// Without a leader nothing was proposed: a write, too, is sent until there is one.
 #[tokio::test]
-async fn a_write_that_finds_no_leader_waits_for_one() {
-    let fake = Fake::start(|_, before| match before {
-        0..2 => Act::Refuse(api::Error::NoLeader),
-        _ => Act::message(&pb::PutResponse::default()),
-    });
-    let fake = fake.await;
+async fn a_write_that_fails_with_no_leader_is_not_retried() {
+    let fake = Fake::start(|_, _| Act::Refuse(api::Error::NoLeader)).await;
     let client = fake.client().await.with_timeout(Duration::from_secs(60));
-    client.put(pb::PutRequest::default()).await.expect("a leader");
-    assert_eq!(fake.count("Put"), 3);
+    assert_eq!(client.put(pb::PutRequest::default()).await, Err(Error::of(&api::Error::NoLeader)));
+    assert_eq!(fake.count("Put"), 1);
 }
 
 #[tokio::test]
-async fn nobody_waits_for_a_leader_who_has_no_time_or_wants_to_know() {
-    let fake = Fake::start(|_, _| Act::Refuse(api::Error::NoLeader)).await;
-    let client = fake.client().await;
-    let within = |ms| client.with_timeout(Duration::from_millis(ms));
-    let outcomes = [
-        client.put(pb::PutRequest::default()).await.map(drop),
-        within(60_000).with_leader_required().lease_grant(pb::LeaseGrantRequest::default()).await.map(drop),
-        // It may be under way, where it was passed on.
-        within(60_000).member_promote(pb::MemberPromoteRequest::default()).await.map(drop),
-    ];
-    for outcome in outcomes {
-        assert_eq!(outcome, Err(Error::of(&api::Error::NoLeader)));
+async fn new_clients_spread_their_first_call_over_the_endpoints() {
+    let start = || Fake::start(|_, _| Act::message(&pb::PutResponse::default()));
+    let fakes = [start().await, start().await];
+    for _ in 0..40 {
+        let endpoints = fakes.iter().map(|fake| fake.address.clone()).collect();
+        let client = Client::connect(Config { endpoints, ..Config::default() }).await.expect("a client");
+        client.put(pb::PutRequest::default()).await.expect("a put");
     }
-    assert_eq!(fake.calls().len(), 3);
-    // Whether its time or the answer comes first is the machine's business.
-    let late = within(450).range(pb::RangeRequest::default()).await.map(drop).expect_err("nobody leads");
-    let ends = [Error::of(&api::Error::NoLeader).code(), Some(client::Code::DeadlineExceeded)];
-    assert!(ends.contains(&late.code()), "{late:?}");
+    assert!(fakes.iter().all(|fake| fake.count("Put") > 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -319,6 +319,7 @@ impl Core {
         self.let_go_on(now);
         if self.member.has_peers() && self.member.next_tick_ms() <= now {
             self.member.set_active(self.peers.active_since_ms(now));
+            self.member.drop_canceled(Ticket::is_abandoned);
         }
         if self.first_election.is_due(now, &self.peers) {
             self.member.hasten_election();
@@ -369,10 +370,9 @@ impl Core {
     /// gRPC health of service "".
     fn tell_health(&self) {
         let defragments = self.ill_while_defragmenting && self.member.is_defragmenting();
-        let healthy = !defragments && !self.member.is_leaderless();
+        let healthy = !defragments;
         if self.shared.healthy.send_if_modified(|was| std::mem::replace(was, healthy) != healthy) {
-            let reason = if defragments { "defrag is active" } else { "no leader" };
-            super::events::grpc_status_changed((!healthy).then_some(reason));
+            super::events::grpc_status_changed(defragments.then_some("defrag is active"));
         }
     }
 

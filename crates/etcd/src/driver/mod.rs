@@ -101,6 +101,16 @@ impl Ticket {
         }
     }
 
+    /// Returns whether the client has canceled its call, or the call's deadline has passed.
+    pub fn is_abandoned(&self) -> bool {
+        match self {
+            Ticket::Unary { out, .. } => out.is_closed(),
+            Ticket::Chunks { out, .. } => out.is_closed(),
+            Ticket::Image(out) => out.is_closed(),
+            Ticket::Then(_) => false,
+        }
+    }
+
     /// Runs `wait`, or returns `None` as soon as the client has abandoned its unary call. A request that waits outside of a
     /// bounded queue must use this, because a client can send and cancel any number of them.
     pub async fn unless_abandoned<T>(&mut self, wait: impl Future<Output = T>) -> Option<T> {

@@ -291,9 +291,6 @@ impl<T> Member<T> {
             return self.submit_known(id, data);
         }
         self.hold(id, data);
-        if self.is_leaderless() {
-            self.give_up_on_a_leader();
-        }
     }
 
     pub(super) fn submit_known(&mut self, id: u64, data: Bytes) {
@@ -313,9 +310,6 @@ impl<T> Member<T> {
     }
 
     pub(super) fn read(&mut self, ticket: T, who: &Who, request: Request) -> Result<(), (T, api::Error)> {
-        if self.is_leaderless() {
-            return Err((ticket, api::Error::NoLeader));
-        }
         if failpoint::mutant!("readAtOnce") && matches!(request, Request::Range(_) | Request::Txn(_)) {
             return self.read_now(ticket, who, request);
         }

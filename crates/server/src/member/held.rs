@@ -8,7 +8,7 @@
 //! A leader's own proposals (revocations, checkpoints of leases, versions) don't wait for its successor: they are right only
 //! in the term of the leader that thought of them. What a member without a leader proposes itself waits as clients' do.
 
-use super::{Member, Waiter};
+use super::Member;
 use api::raft::{ConfChange, Message, MessageType};
 use bytes::Bytes;
 use raft::Role;
@@ -109,16 +109,43 @@ impl<T> Member<T> {
         }
     }
 
-    /// Nobody will lead soon. Answers whose clients are to be told.
-    pub(super) fn give_up_held(&mut self) -> Vec<Waiter<T>> {
-        let mut waiters = Vec::new();
-        for proposal in std::mem::take(&mut self.held).proposals {
+    /// Fails the requests that wait for a leader and whose ticket satisfies `is_canceled`.
+    ///
+    /// As in Go etcd, a write or membership change that its client gave up on during an outage is then not proposed
+    /// when the outage ends. The driver calls this before each tick.
+    pub fn drop_canceled(&mut self, is_canceled: impl Fn(&T) -> bool) {
+        let proposals = std::mem::take(&mut self.held.proposals);
+        for proposal in &proposals {
             match proposal {
-                Proposal::Own(id, _) => waiters.extend(self.pending.take(id)),
-                Proposal::Change(change) => self.refuse_change(change.id, api::Error::NoLeader),
-                Proposal::Peer(_) => {}
+                Proposal::Own(id, _) if self.pending.ticket(*id).is_some_and(&is_canceled) => {
+                    let waiter = self.pending.take(*id).expect("a proposal with a ticket is pending");
+                    self.abandon(waiter, api::Error::Timeout);
+                }
+                Proposal::Change(change) if self.membership.ticket(change.id).is_some_and(&is_canceled) => {
+                    self.refuse_change(change.id, api::Error::Timeout);
+                }
+                _ => {}
             }
         }
-        waiters
+        self.held.proposals = proposals;
+        let canceled: Vec<_> = self.reads_waiting.extract_if(.., |read| is_canceled(&read.ticket)).collect();
+        for read in canceled {
+            self.reply(read.ticket, Err(api::Error::Timeout));
+        }
+    }
+
+    /// Frees the proposals that have timed out or were canceled. Proposals of peers are dropped after an election timeout
+    /// without a leader, because this member cannot see whether their clients still wait.
+    pub(super) fn prune_held(&mut self) {
+        for proposal in std::mem::take(&mut self.held).proposals {
+            match proposal {
+                Proposal::Own(id, data) if self.pending.contains(id) => self.hold(id, data),
+                Proposal::Change(ref change) if self.membership.ticket(change.id).is_some() => {
+                    self.held.proposals.push_back(proposal);
+                }
+                Proposal::Peer(message) if !self.is_leaderless() => self.held.push_peer(*message),
+                _ => {}
+            }
+        }
     }
 }

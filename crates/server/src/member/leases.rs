@@ -56,9 +56,6 @@ impl<T> Member<T> {
     /// has not applied all that is committed does not know the newest leases: both are found out as for a linearizable read
     /// (etcd `ensureLeadership`, `waitAppliedIndex`).
     pub(super) fn ask_lessor(&mut self, ticket: T, who: &Who, request: Request) -> Result<(), (T, api::Error)> {
-        if self.is_leaderless() {
-            return Err((ticket, api::Error::NoLeader));
-        }
         if self.leads.is_none() {
             if let Request::LeaseKeepAlive(r) = &request
                 && let Err(e) = access::check_renewal(who, r.id, &self.applied, &mut self.looked)

@@ -81,6 +81,11 @@ impl<T> Default for Membership<T> {
 }
 
 impl<T> Membership<T> {
+    /// Returns the ticket of the client that waits for conf change `id`.
+    pub(super) fn ticket(&self, id: u64) -> Option<&T> {
+        self.waiting.get(&id).map(|changing| &changing.ticket)
+    }
+
     /// By etcd's own texts, which clients are not told.
     fn count_unpromoted(&mut self, why: &api::Error) {
         let text = match why {
@@ -164,9 +169,6 @@ impl<T> Member<T> {
     }
 
     fn propose_change(&mut self, ticket: T, what: Change, mut change: ConfChange) -> Result<(), Refused<T>> {
-        if self.is_leaderless() {
-            return Err((ticket, api::Error::NoLeader));
-        }
         change.id = self.ids.draw();
         let deadline_ms = self.now_ms + CHANGE_WAIT_MS;
         self.membership

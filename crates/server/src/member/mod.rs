@@ -293,6 +293,7 @@ impl<T> Member<T> {
             self.tick_leadership();
             self.tick_stall();
             self.tick_membership();
+            self.prune_held();
             self.settle_moves();
             self.tick_reads();
             self.tick_leases();

@@ -19,8 +19,6 @@ pub struct Leadership {
     /// The last leader that was known, and since when.
     last: u64,
     elected_ms: u64,
-    /// Nobody waits any longer: the election timeout is over.
-    pub(super) hopeless: bool,
 }
 
 /// Whether the log's disk keeps up.
@@ -240,9 +238,10 @@ impl<T> Member<T> {
         is_sole_voter && conf.learners.is_empty()
     }
 
-    /// Whether this member has known no leader for an election timeout: it does not serve what needs one.
+    /// Returns whether this member has known no leader for an election timeout.
     pub fn is_leaderless(&self) -> bool {
-        self.leadership.hopeless && self.raft.leader() == 0
+        let timeout_ms = self.config.tick_ms * self.config.election_ticks;
+        self.raft.leader() == 0 && self.leadership.lost_ms.is_some_and(|lost_ms| self.now_ms - lost_ms >= timeout_ms)
     }
 
     /// Logs elections: the lines of the consensus module, then leader changes as etcd-io/raft's `node.go` words them.
@@ -345,28 +344,10 @@ impl<T> Member<T> {
         self.raft.transfer_leader(target);
     }
 
-    /// Follows what raft knows of a leader. After an election timeout without one, those who wait for one are told.
+    /// Tracks how long this member has been without a leader.
     pub(super) fn tick_leadership(&mut self) {
-        if self.raft.leader() != 0 {
-            (self.leadership.lost_ms, self.leadership.hopeless) = (None, false);
-            return;
-        }
-        let lost_ms = *self.leadership.lost_ms.get_or_insert(self.now_ms);
-        if self.now_ms - lost_ms >= self.config.tick_ms * self.config.election_ticks {
-            self.leadership.hopeless = true;
-            self.give_up_on_a_leader();
-        }
-    }
-
-    pub(super) fn give_up_on_a_leader(&mut self) {
-        for waiter in self.give_up_held() {
-            self.abandon(waiter, api::Error::NoLeader);
-        }
-        let asked = std::mem::take(&mut self.reads_asked).into_iter().flat_map(|asked| asked.reads);
-        let reads: Vec<_> = asked.chain(std::mem::take(&mut self.reads_waiting)).collect();
-        for reading in reads {
-            self.reply(reading.ticket, Err(api::Error::NoLeader));
-        }
+        let lost_ms = self.leadership.lost_ms.unwrap_or(self.now_ms);
+        self.leadership.lost_ms = (self.raft.leader() == 0).then_some(lost_ms);
     }
 
     /// Members changed: the transport follows. A member that finds itself removed has nothing left to do here.

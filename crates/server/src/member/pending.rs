@@ -52,6 +52,16 @@ impl<T> Pending<T> {
         self.by_id.contains_key(&id)
     }
 
+    /// Returns the ticket of proposal `id`, if a client waits for it.
+    pub fn ticket(&self, id: u64) -> Option<&T> {
+        match self.by_id.get(&id)? {
+            Waiter::Client(ticket) | Waiter::Physical(ticket) | Waiter::NoSpace(ticket) | Waiter::Renew(ticket, ..) => {
+                Some(ticket)
+            }
+            Waiter::Internal(_) => None,
+        }
+    }
+
     pub fn take(&mut self, id: u64) -> Option<Waiter<T>> {
         let waiter = self.by_id.remove(&id);
         while self.deadlines.front().is_some_and(|(_, id)| !self.by_id.contains_key(id)) {

@@ -222,7 +222,6 @@ impl<T> Member<T> {
     ) -> Result<(), (T, api::Error)> {
         match DowngradeAction::try_from(request.action) {
             Err(_) => Err((ticket, api::Error::Other("etcdserver: unknown method".into()))),
-            Ok(_) if self.is_leaderless() => Err((ticket, api::Error::NoLeader)),
             Ok(DowngradeAction::Cancel) => self.set_downgrade(ticket, who, false, String::new()),
             Ok(_) if failpoint::mutant!("downgradeJudgedAtOnce") => {
                 self.judge_downgrade(ticket, who, &request);

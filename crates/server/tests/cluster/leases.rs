@@ -123,8 +123,8 @@ fn a_leader_without_followers_renews_no_lease() {
     world.cut.insert(leader);
     let ticket = world.ask(leader, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 }));
     assert!(!world.answers.contains_key(&ticket), "{:?}", world.answers[&ticket]);
-    world.pass(4000);
-    assert_eq!(world.answers.remove(&ticket), Some(Err(api::Error::NoLeader)));
+    world.pass(8000);
+    assert_eq!(world.answers.remove(&ticket), Some(Err(api::Error::Timeout)));
 }
 
 fn alice() -> Who {

@@ -111,19 +111,26 @@ fn a_leader_does_not_wait_for_its_own_disk_nor_answer_without_a_quorum() {
 }
 
 #[test]
-fn who_has_no_leader_for_an_election_timeout_says_so_at_once() {
+fn requests_wait_for_a_leader_unless_they_are_canceled() {
     let mut world = World::new(&[1, 2, 3]);
     let leader = world.leader();
     world.cut = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     let early = world.ask(leader, put("early"));
     world.pass(4 * TICK_MS * ELECTION_TICKS);
     assert!(world.node(leader).member.is_leaderless());
-    assert_eq!(world.answer(leader, put("k")).unwrap_err(), api::Error::NoLeader);
-    assert_eq!(world.answer(leader, range("k", false)).unwrap_err(), api::Error::NoLeader);
+    let waiting = [put("k"), range("k", false)].map(|request| world.ask(leader, request));
+    let update = Request::MemberUpdate(pb::MemberUpdateRequest { id: leader, peer_ur_ls: url(9) });
+    let canceled = [put("canceled"), range("k", false), update].map(|request| world.ask(leader, request));
+    world.node(leader).member.drop_canceled(|ticket| canceled.contains(ticket));
+    world.pass(TICK_MS);
+    assert!(canceled.iter().all(|ticket| world.answers[ticket].is_err()));
     assert!(!world.answers.contains_key(&early), "it may still be committed");
     world.cut.clear();
     world.leader();
     world.pass(8000);
+    assert!(waiting.iter().all(|ticket| world.answers[ticket].is_ok()), "{:?}", world.answers);
+    assert!(matches!(world.answer(leader, range("canceled", false)), Ok(Response::Range(r)) if r.count == 0));
+    assert!(world.node(leader).member.applied().members().iter().all(|m| m.peer_ur_ls != url(9)));
     // It was committed, or another log won and its time was over.
     assert!(
         matches!(world.answers[&early], Ok(_) | Err(api::Error::TimeoutDueToConnectionLost)),
@@ -348,7 +355,7 @@ fn a_leader_that_died_is_removed_while_the_others_elect() {
     world.pass(500);
     let answer = world.answers.remove(&ticket);
     assert!(matches!(&answer, Some(Ok(Response::MemberRemove(r))) if r.members.len() == 2), "{answer:?}");
-    // Who is alone is told so, and nothing of it comes later.
+    // Without a quorum, a change times out. It does not keep the next one from waiting.
     let last = world.leader();
     world.cut.extend([1, 2, 3].into_iter().filter(|id| *id != last));
     for _ in 0..4 * ELECTION_TICKS {
@@ -356,9 +363,11 @@ fn a_leader_that_died_is_removed_while_the_others_elect() {
             world.pass(TICK_MS);
         }
     }
-    let ticket = world.ask(last, Request::MemberUpdate(pb::MemberUpdateRequest { id: last, peer_ur_ls: url(9) }));
-    world.pass(2 * TICK_MS * ELECTION_TICKS);
-    assert_eq!(world.answers.remove(&ticket), Some(Err(api::Error::NoLeader)));
+    for _ in 0..2 {
+        let ticket = world.ask(last, Request::MemberUpdate(pb::MemberUpdateRequest { id: last, peer_ur_ls: url(9) }));
+        world.pass(61_000);
+        assert_eq!(world.answers.remove(&ticket), Some(Err(api::Error::Timeout)));
+    }
 }
 
 /// Followers answer heartbeats while their disks stand still, so that the leader stays, and clients that hear nothing ask again.
