@@ -133,6 +133,28 @@ async fn leases_outlive_their_leaders() {
     are_kept([our_etcd(), our_etcd(), our_etcd()]).await;
 }
 
+/// A session manager renews all of its leases at once. They arrive faster than a follower can forward them.
+#[tokio::test]
+async fn a_follower_queues_a_burst_of_keepalives() {
+    const PER_STREAM: usize = 1000;
+    let folder = TempDir::for_cluster("keepalive-burst");
+    // The request timeout grows with the election timeout.
+    let seats = Seats::found(&[our_etcd(), our_etcd()], folder.path(), &["--election-timeout=10000"]);
+    let follower = seats.leader().await ^ 1;
+    let wire = seats.steady(follower);
+    let request = pb::LeaseKeepAliveRequest { id: grant(&wire, 600, "k").await };
+    let mut streams = [(); 6].map(|()| wire.stream(ask::KEEP_ALIVE, request.encode_to_vec().into(), &[]));
+    for stream in &mut streams {
+        (1..PER_STREAM).for_each(|_| stream.send(&request));
+    }
+    for stream in &mut streams {
+        for _ in 0..PER_STREAM {
+            let kept: pb::LeaseKeepAliveResponse = stream.next().await.expect("no refusal").expect("a response");
+            assert_eq!(kept.ttl, 600);
+        }
+    }
+}
+
 async fn are_kept_beside(version: &str) {
     let Some(go) = go_etcd(version) else { return };
     are_kept([our_etcd(), go.clone(), our_etcd()]).await;

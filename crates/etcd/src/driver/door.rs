@@ -114,7 +114,7 @@ impl Door {
     }
 
     /// Hashes the password in the request, if there is one, before it goes on.
-    fn hash(&self, ticket: Ticket, who: Who, request: Request) {
+    fn hash(&self, mut ticket: Ticket, who: Who, request: Request) {
         let Some(password) = auth::new_password(&request).map(str::to_owned) else {
             return self.send(core::Message::Call { ticket, who, request: auth::with_hash(request, None) });
         };
@@ -125,7 +125,8 @@ impl Door {
                 auth::may_change_users(&door, &who).await?;
                 door.shared.auth.passwords.hash(password).await
             };
-            match hashed.await {
+            let Some(hashed) = ticket.unless_abandoned(hashed).await else { return };
+            match hashed {
                 Ok(hashed) => {
                     let request = auth::with_hash(request, Some(hashed));
                     door.send(core::Message::Call { ticket, who, request });

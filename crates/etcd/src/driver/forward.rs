@@ -18,8 +18,9 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Requests on their way to the leader; beyond it clients are told that there are too many.
-const WAITING_MAX: usize = 4096;
+/// Maximum number of requests that wait to be forwarded; more fail with `too many requests`. It equals the capacity of the
+/// core's inbox, so that a follower accepts every burst of keepalives that the leader would accept.
+const WAITING_MAX: usize = super::start::INBOX_MAX;
 /// Of those, how many are asked at once: each has a connection of its own meanwhile, and a client may renew thousands of leases in
 /// one go.
 const ASKED_AT_ONCE: usize = 128;
@@ -147,7 +148,8 @@ async fn ask(shared: &Shared, asker: &Asker, turns: &Semaphore, who: &Who, reque
     loop {
         for url in leader_urls(shared) {
             let _turn = turns.acquire().await.expect("it is never closed");
-            match ask_once(shared, asker, &url, who, request).await {
+            // Boxed, so that the many requests that only wait for a permit stay small.
+            match Box::pin(ask_once(shared, asker, &url, who, request)).await {
                 Ok(response) => return Ok(response),
                 Err(Unanswered::Refused(e)) => return Err(e),
                 Err(Unanswered::Failed(why)) => tracing::debug!(error = why, "the leader gave no answer"),

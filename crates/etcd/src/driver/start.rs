@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tracing::{info, warn};
 
 /// Calls that may wait for the core; beyond it clients are told that there are too many.
-const INBOX_MAX: usize = 65_536;
+pub(super) const INBOX_MAX: usize = 65_536;
 /// Bytes of changes that wait for a checkpoint before one starts; four times as much memory where they are deletions.
 const CHECKPOINT_BYTES: usize = 2 << 20;
 /// … and how long the oldest waits, ms: the log holds it meanwhile.

@@ -1,18 +1,15 @@
 //! Thread pool for CPU-heavy authentication work: bcrypt and JWT signatures.
 //!
 //! The threads run at normal priority because a client waits for every job, and a lower priority would also yield the CPU
-//! to unrelated processes on the host. The queue is bounded, and jobs whose caller has gone are skipped.
+//! to unrelated processes on the host. Callers wait for a thread in their own tasks, so a canceled call leaves nothing queued.
 
 use super::super::spawn;
-use crossbeam_channel::{Sender, bounded};
+use crossbeam_channel::{Sender, unbounded};
 use server::Fatal;
-use tokio::sync::oneshot;
+use std::sync::Arc;
+use tokio::sync::{Semaphore, oneshot};
 use tracing::warn;
 
-/// Jobs that may wait; at 50 ms each, two threads need some six seconds for so many. Beyond it clients are told that
-/// there are too many requests.
-const QUEUE_MAX: usize = 256;
-const THREADS_MAX: usize = 8;
 /// bcrypt's costs.
 const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
 const COST_DEFAULT: u32 = 10;
@@ -24,6 +21,8 @@ type Job = Box<dyn FnOnce() + Send>;
 /// The pool.
 pub struct Passwords {
     jobs: Sender<Job>,
+    /// Bounds `jobs`. There are two permits per thread, so that a thread finds its next job without waiting.
+    permits: Arc<Semaphore>,
     cost: u32,
 }
 
@@ -37,30 +36,32 @@ impl Passwords {
         if valid.is_none() {
             warn!("given-cost" = cost, "use default bcrypt cost instead of the invalid given cost");
         }
-        let (jobs, queue) = bounded::<Job>(QUEUE_MAX);
-        let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
+        let (jobs, queue) = unbounded::<Job>();
+        let threads = std::thread::available_parallelism().map_or(1, usize::from);
         for n in 0..threads {
             let queue = queue.clone();
             spawn(&format!("password-{n}"), move || queue.iter().for_each(|job| job()))?;
         }
-        Ok(Passwords { jobs, cost: valid.unwrap_or(COST_DEFAULT) })
+        Ok(Passwords { jobs, permits: Arc::new(Semaphore::new(2 * threads)), cost: valid.unwrap_or(COST_DEFAULT) })
     }
 
     /// Runs the work in the pool. Dropping the future takes it back, if it has not begun.
     ///
     /// # Errors
-    /// Too much waits already, or the work's own.
+    /// Returns the error of `work`.
     pub async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, api::Error> + Send + 'static,
     ) -> Result<T, api::Error> {
         let (out, done) = oneshot::channel();
+        let permit = self.permits.clone().acquire_owned().await;
         let job = move || {
+            let _permit = permit;
             if !out.is_closed() {
                 drop(out.send(work()));
             }
         };
-        self.jobs.try_send(Box::new(job)).map_err(|_| api::Error::RequestTooManyRequests)?;
+        self.jobs.send(Box::new(job)).map_err(|_| api::Error::Stopped)?;
         done.await.unwrap_or(Err(api::Error::Stopped))
     }
 
@@ -146,31 +147,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_gave_up_is_not_worked_for_and_a_full_queue_refuses() {
+    async fn a_burst_of_jobs_waits_instead_of_failing() {
         let pool = Passwords::start(4).unwrap();
-        let (hold, held) = std::sync::mpsc::channel::<()>();
-        let held = std::sync::Arc::new(parking_lot::Mutex::new(held));
+        let (release, blocked) = unbounded::<()>();
         let mut waiting = Vec::new();
-        loop {
-            let held = held.clone();
-            let mut run = Box::pin(pool.run(move || Ok(held.lock().recv().is_err())));
-            let first = std::future::poll_fn(|cx| std::task::Poll::Ready(run.as_mut().poll(cx))).await;
-            match first {
-                std::task::Poll::Ready(Err(api::Error::RequestTooManyRequests)) => break,
-                std::task::Poll::Ready(other) => unreachable!("nothing was let go: {other:?}"),
-                std::task::Poll::Pending => waiting.push(run),
-            }
-            assert!(waiting.len() <= QUEUE_MAX + THREADS_MAX);
+        for _ in 0..2000 {
+            let blocked = blocked.clone();
+            let mut run = Box::pin(pool.run(move || Ok(blocked.recv().is_err())));
+            assert!(std::future::poll_fn(|cx| std::task::Poll::Ready(run.as_mut().poll(cx))).await.is_pending());
+            waiting.push(run);
         }
-        drop(waiting);
-        drop(hold);
-        // The queue is full until the threads have thrown away what nobody waits for.
-        let until = std::time::Instant::now() + std::time::Duration::from_secs(30);
-        let mut answer = pool.verify("x".into(), bytes::Bytes::new()).await;
-        while answer == Err(api::Error::RequestTooManyRequests) && std::time::Instant::now() < until {
-            tokio::task::yield_now().await;
-            answer = pool.verify("x".into(), bytes::Bytes::new()).await;
-        }
-        assert_eq!(answer, Ok(false));
+        let last = waiting.pop().unwrap();
+        drop((waiting, release));
+        assert_eq!(last.await, Ok(true));
     }
 }
