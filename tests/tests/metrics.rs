@@ -300,3 +300,50 @@ async fn metrics_and_http_can_have_addresses_of_their_own() {
     let put: Result<pb::PutResponse, _> = wire.unary(ask::PUT, &ask::put("k", "v")).await;
     put.expect("gRPC is served where clients listen");
 }
+
+/// Prometheus' `MetricFamily`, with its metrics left encoded.
+#[derive(PartialEq, prost::Message)]
+struct EncodedFamily {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(int32, optional, tag = "3")]
+    kind: Option<i32>,
+    #[prost(bytes = "vec", repeated, tag = "4")]
+    metrics: Vec<Vec<u8>>,
+}
+
+#[test]
+fn accept_selects_the_protobuf_format_as_in_go() {
+    const PROTOBUF: &str =
+        "application/vnd.google.protobuf; proto=io.prometheus.client.MetricFamily; encoding=delimited";
+    for program in [our_etcd()].into_iter().chain(Reference::find().map(|go| go.program("3.7", "etcd"))) {
+        let folder = TempDir::new("metrics-protobuf");
+        let server = served(&program, &folder);
+        let scrape =
+            |accept: &str| web::open(&server.client_address(), "GET", "/metrics", &[("Accept", accept)], "").bytes();
+        for (accept, expected) in [
+            ("application/openmetrics-text;version=1.0.0".to_owned(), "text/plain"),
+            (format!("{PROTOBUF};q=0.5,text/plain"), "text/plain"),
+            (format!("text/plain;version=0.0.4;q=0.3,*/*,{PROTOBUF};q=0.5"), PROTOBUF),
+            (format!("{PROTOBUF},text/plain"), PROTOBUF),
+        ] {
+            assert!(scrape(&accept).0.headers["content-type"].starts_with(expected), "{program:?}: {accept}");
+        }
+        let (mut body, mut families) = (bytes::Bytes::from(scrape(PROTOBUF).1), Vec::new());
+        while !body.is_empty() {
+            families.push(EncodedFamily::decode_length_delimited(&mut body).expect("a metric family"));
+        }
+        // Only a part of each metric is compared, because Go adds creation times.
+        for (name, kind, prefix, number) in [
+            ("etcd_server_health_failures", 0, &b"\x09"[..], 0.0_f64),
+            ("etcd_server_version", 1, b"\x0a\x0eserver_version\x12\x053.7.5\x12\x09\x09", 1.0),
+            ("go_gc_duration_seconds", 2, b"\x1a\x12\x09", 0.25),
+            ("etcd_disk_backend_defrag_duration_seconds", 4, b"\x1a\x0b\x08\x00\x11", 0.1),
+        ] {
+            let family = families.iter().find(|family| family.name == name).expect(name);
+            let expected = [prefix, &number.to_le_bytes()].concat();
+            assert_eq!(family.kind, Some(kind), "{name}");
+            assert!(family.metrics[0].windows(expected.len()).any(|bytes| bytes == expected), "{family:?}");
+        }
+    }
+}

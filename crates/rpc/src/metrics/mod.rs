@@ -9,6 +9,7 @@ mod figures;
 mod go;
 mod instrument;
 mod process;
+mod protobuf;
 mod shards;
 mod table;
 mod variables;
@@ -29,8 +30,8 @@ use flate2::write::GzEncoder;
 use http::header::{ACCEPT_ENCODING, CONTENT_ENCODING, CONTENT_TYPE};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use instrument::{Instrument, counted, gauged};
+use prometheus::TextEncoder;
 use prometheus::proto::{Metric, MetricFamily, MetricType};
-use prometheus::{Encoder as _, TextEncoder};
 use std::convert::Infallible;
 use std::io::Write as _;
 
@@ -97,7 +98,7 @@ pub fn scrape_proxy(headers: &HeaderMap) -> Response<impl http_body::Body<Data =
 
 fn answered(headers: &HeaderMap, gather: impl FnOnce(&mut Families)) -> Response<Body> {
     IN_FLIGHT.add(1);
-    let answer = text(gather).and_then(|text| packed(text, headers));
+    let answer = encode(&collect(gather), headers);
     IN_FLIGHT.add(-1);
     match answer {
         Ok(response) => {
@@ -111,7 +112,7 @@ fn answered(headers: &HeaderMap, gather: impl FnOnce(&mut Families)) -> Response
     }
 }
 
-fn text(gather: impl FnOnce(&mut Families)) -> Result<Vec<u8>, String> {
+fn collect(gather: impl FnOnce(&mut Families)) -> Vec<MetricFamily> {
     let mut families = Families::default();
     table::gather(&mut families);
     gather(&mut families);
@@ -127,23 +128,26 @@ fn text(gather: impl FnOnce(&mut Families)) -> Result<Vec<u8>, String> {
     let help = "Scrapes by HTTP status.";
     families.add("promhttp_metric_handler_requests_total", help, MetricType::COUNTER, scrapes.collect());
     families.0.sort_by(|a, b| a.name().cmp(b.name()));
-    let mut text = Vec::new();
-    TextEncoder::new().encode(&families.0, &mut text).map_err(|e| e.to_string())?;
-    Ok(text)
+    families.0
 }
 
-fn packed(text: Vec<u8>, headers: &HeaderMap) -> Result<Response<Body>, String> {
+/// Builds the response in the format and with the compression that `headers` ask for.
+fn encode(families: &[MetricFamily], headers: &HeaderMap) -> Result<Response<Body>, String> {
+    let (content_type, page) = match protobuf::is_preferred(headers) {
+        true => (protobuf::CONTENT, protobuf::encode(families)),
+        false => (CONTENT, TextEncoder::new().encode_to_string(families).map_err(|e| e.to_string())?.into_bytes()),
+    };
     let accepted = headers.get(ACCEPT_ENCODING).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let gzip = accepted.split(',').any(|given| given.split(';').next().is_some_and(|name| name.trim() == "gzip"));
     let body = match gzip {
         true => {
             let mut zip = GzEncoder::new(Vec::new(), Compression::fast());
-            zip.write_all(&text).and_then(|()| zip.finish()).map_err(|e| e.to_string())?
+            zip.write_all(&page).and_then(|()| zip.finish()).map_err(|e| e.to_string())?
         }
-        false => text,
+        false => page,
     };
     let mut response = Response::new(Body::Text(body.into()));
-    response.headers_mut().insert(CONTENT_TYPE, CONTENT);
+    response.headers_mut().insert(CONTENT_TYPE, content_type);
     if gzip {
         response.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     }
