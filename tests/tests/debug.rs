@@ -152,6 +152,8 @@ struct Profile {
     samples: Vec<Sample>,
     #[prost(string, repeated, tag = "6")]
     strings: Vec<String>,
+    #[prost(int64, tag = "10")]
+    duration_nanos: i64,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -311,7 +313,8 @@ fn what_there_is_not_is_said() {
     for (path, status, text) in [
         ("nonsense", 404, "Unknown profile"),
         ("trace?seconds=1", 501, "does not measure"),
-        ("heap?seconds=1", 400, "is not supported"),
+        ("heap?seconds=0", 400, "must be a positive integer"),
+        ("heap?seconds=1&debug=1", 400, "seconds and debug params are incompatible"),
         ("profile?seconds=99999", 400, "may last"),
         ("symbol", 200, "num_symbols: 1\n"),
         ("symbol?0x10+nonsense", 200, "num_symbols: 1\n"),
@@ -327,4 +330,24 @@ fn what_there_is_not_is_said() {
     // One at a time.
     let first = web::open(&server.client_address(), "GET", "/debug/pprof/symbol", &[], "").whole();
     assert_eq!(first.status, 200);
+}
+
+#[test]
+fn delta_profiles_exclude_what_happened_before() {
+    let folder = TempDir::new("debug-pprof-delta");
+    let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&["--enable-pprof"]).start();
+    // Allocations of this size are practically always sampled.
+    let body = format!(r#"{{"key":"YQ==","value":"{}"}}"#, "A".repeat(8 << 20));
+    web::post(&server.client_address(), "/v3/kv/put", &body);
+    std::thread::scope(|scope| {
+        for name in ["heap", "allocs", "goroutine", "mutex"] {
+            let server = &server;
+            scope.spawn(move || {
+                let delta = profile(server, &format!("{name}?seconds=1"));
+                assert_eq!(delta.duration_nanos, 1_000_000_000, "{name}");
+                assert!(!delta.has("dynamic_request") && !delta.has("watch-hub"), "{name}: {delta:?}");
+            });
+        }
+    });
+    assert!(profile(&server, "allocs").has("dynamic_request"));
 }

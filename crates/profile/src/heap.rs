@@ -4,6 +4,7 @@
 use crate::format::Profile;
 use crate::symbols::Symbols;
 use rustix::fs::{MemfdFlags, memfd_create};
+use std::collections::BTreeMap;
 use std::ffi::CString;
 use std::fmt::Write as _;
 use std::fs::File;
@@ -107,6 +108,23 @@ impl Heap {
         };
         let places = rest.split("\n@ ").skip(1).map(place).collect::<Option<_>>()?;
         Some(Heap { interval, places })
+    }
+
+    /// Returns the change since `earlier`, without the stacks that did not change. Freed memory is negative.
+    #[must_use]
+    pub fn since(self, earlier: Heap) -> Heap {
+        let mut changes = BTreeMap::<Vec<usize>, [Amount; 2]>::new();
+        for (sign, places) in [(1.0, self.places), (-1.0, earlier.places)] {
+            for Place { stack, held, allocated } in places {
+                for (change, amount) in changes.entry(stack).or_default().iter_mut().zip([held, allocated]) {
+                    change.objects += sign * amount.objects;
+                    change.bytes += sign * amount.bytes;
+                }
+            }
+        }
+        changes.retain(|_, change| *change != [Amount::default(); 2]);
+        let places = changes.into_iter().map(|(stack, [held, allocated])| Place { stack, held, allocated });
+        Heap { interval: self.interval, places: places.collect() }
     }
 
     /// How many places of the program are known.

@@ -55,12 +55,19 @@ fn of(id: u32, stat: &str) -> Option<Thread> {
 
 /// A sample for each thread, under the name that Go has for such a profile: `goroutine`, `threadcreate`.
 pub fn profile(kind: &str, threads: &[Thread]) -> Profile {
+    delta(kind, &[], threads)
+}
+
+/// Like [`profile`], with a sample of 1 for each thread that has started and of -1 for each that has exited.
+pub fn delta(kind: &str, before: &[Thread], after: &[Thread]) -> Profile {
     let mut profile = Profile::new(&[(kind, "count")])
         .with_period((kind, "count"), 1)
         .remarking("threads of this process; their stacks are not known");
-    for thread in threads {
-        let frame = Frame::named(&thread.name, "");
-        profile.add([&frame], &[1], &[("thread", &thread.id.to_string()), ("state", thread.state)]);
+    for (count, threads, others) in [(1, after, before), (-1, before, after)] {
+        for thread in threads.iter().filter(|thread| others.iter().all(|other| other.id != thread.id)) {
+            let frame = Frame::named(&thread.name, "");
+            profile.add([&frame], &[count], &[("thread", &thread.id.to_string()), ("state", thread.state)]);
+        }
     }
     profile
 }

@@ -44,11 +44,11 @@ pub(super) async fn serve(name: &str, query: &str, body: Incoming) -> Response<B
         "cmdline" => Ok(said(StatusCode::OK, crate::command_line().join("\0"))),
         "symbol" => symbol(query, body).await,
         "profile" => processors(query).await,
-        "heap" => heap(name, First::Held, query).await,
-        "allocs" => heap(name, First::Allocated, query).await,
-        "goroutine" | "threadcreate" => listed(name, query),
-        "block" => contention("block", query),
-        "mutex" => contention("mutex", query),
+        "heap" => heap(First::Held, query).await,
+        "allocs" => heap(First::Allocated, query).await,
+        "goroutine" | "threadcreate" => listed(name, query).await,
+        "block" => contention("block", query).await,
+        "mutex" => contention("mutex", query).await,
         "trace" => {
             let text = "oxetcd does not measure what Go's execution traces show: see docs/COMPAT.md";
             Err((StatusCode::NOT_IMPLEMENTED, text.to_owned()))
@@ -111,23 +111,33 @@ async fn processors(query: &str) -> Answer {
     Ok(download("profile", profile))
 }
 
-async fn heap(name: &str, first: First, query: &str) -> Answer {
-    lasting(name, query)?;
+async fn heap(first: First, query: &str) -> Answer {
+    let failed = |why| (StatusCode::INTERNAL_SERVER_ERROR, why);
+    let name = if first == First::Held { "heap" } else { "allocs" };
+    if let Some(duration) = delta_duration(query)? {
+        let before = elsewhere(Heap::now).await.map_err(failed)?;
+        tokio::time::sleep(duration).await;
+        let delta = move || Ok(Heap::now()?.since(before).profile(first).over(duration).into_bytes());
+        return Ok(download(name, elsewhere(delta).await.map_err(failed)?));
+    }
     let as_text = number(query, "debug") > 0;
     let work = move || {
         let heap = Heap::now()?;
         Ok(if as_text { heap.text().into_bytes() } else { heap.profile(first).into_bytes() })
     };
-    let made = elsewhere(work).await.map_err(|why| (StatusCode::INTERNAL_SERVER_ERROR, why))?;
-    let name = if first == First::Held { "heap" } else { "allocs" };
+    let made = elsewhere(work).await.map_err(failed)?;
     Ok(if as_text { said(StatusCode::OK, made) } else { download(name, made) })
 }
 
-fn listed(name: &str, query: &str) -> Answer {
-    lasting(name, query)?;
+async fn listed(name: &str, query: &str) -> Answer {
     let failed = |e: std::io::Error| (StatusCode::INTERNAL_SERVER_ERROR, format!("/proc: {}", go::os_text(&e)));
     let threads = threads::all().map_err(failed)?;
     let name = if name == "goroutine" { "goroutine" } else { "threadcreate" };
+    if let Some(duration) = delta_duration(query)? {
+        tokio::time::sleep(duration).await;
+        let delta = threads::delta(name, &threads, &threads::all().map_err(failed)?);
+        return Ok(download(name, delta.over(duration).into_bytes()));
+    }
     Ok(match number(query, "debug") > 0 {
         true => said(StatusCode::OK, threads::text(name, &threads)),
         false => download(name, threads::profile(name, &threads).into_bytes()),
@@ -135,23 +145,28 @@ fn listed(name: &str, query: &str) -> Answer {
 }
 
 /// Without samples, in Go's form.
-fn contention(name: &'static str, query: &str) -> Answer {
-    lasting(name, query)?;
+async fn contention(name: &'static str, query: &str) -> Answer {
+    let duration = delta_duration(query)?.unwrap_or_default();
+    tokio::time::sleep(duration).await;
     if number(query, "debug") > 0 {
         let (title, more) = if name == "mutex" { (name, "sampling period=0\n") } else { ("contention", "") };
         return Ok(said(StatusCode::OK, format!("--- {title}:\ncycles/second=1000000000\n{more}")));
     }
     let types = [("contentions", "count"), ("delay", "nanoseconds")];
-    Ok(download(name, Profile::new(&types).with_period(types[0], 1).into_bytes()))
+    Ok(download(name, Profile::new(&types).with_period(types[0], 1).over(duration).into_bytes()))
 }
 
-/// Go's profiles of what changed meanwhile: `go tool pprof -base` takes two of ours.
-fn lasting(name: &str, query: &str) -> Result<(), (StatusCode, String)> {
-    if number(query, "seconds") == 0 {
-        return Ok(());
+/// Returns the duration of the delta profile that `seconds` asks for, if any. The error texts are Go's.
+fn delta_duration(query: &str) -> Result<Option<Duration>, (StatusCode, String)> {
+    if !pairs(query).iter().any(|(key, value)| key == "seconds" && !value.is_empty()) {
+        return Ok(None);
     }
-    let cure = format!("fetch two and compare them: go tool pprof -base first second (of {name})");
-    Err((StatusCode::BAD_REQUEST, format!("\"seconds\" parameter is not supported for this profile: {cure}")))
+    let error = match number(query, "seconds") {
+        0 => "invalid value for \"seconds\" - must be a positive integer",
+        _ if number(query, "debug") > 0 => "seconds and debug params are incompatible",
+        seconds => return Ok(Some(Duration::from_secs(seconds))),
+    };
+    Err((StatusCode::BAD_REQUEST, error.to_owned()))
 }
 
 /// As many answers as addresses that lie in functions.
@@ -212,6 +227,5 @@ mod tests {
         assert_eq!(number("seconds=5&debug=1", "seconds"), 5);
         assert_eq!(number("seconds=abc", "seconds"), 0);
         assert_eq!(number("", "debug"), 0);
-        assert_eq!(lasting("heap", "seconds=1").unwrap_err().0, StatusCode::BAD_REQUEST);
     }
 }
