@@ -6,7 +6,7 @@ mod tools;
 use oxetcd_tests::certs::{Authority, Wish};
 use oxetcd_tests::cluster::initial_cluster;
 use oxetcd_tests::places::{Reference, our_etcd};
-use oxetcd_tests::process::{Launch, free_ports};
+use oxetcd_tests::process::Launch;
 use oxetcd_tests::temp::TempDir;
 use std::path::PathBuf;
 use tools::{Said, ask, our_etcdctl, our_etcdutl, words};
@@ -243,7 +243,7 @@ fn metrics_are_listed_by_name_and_help() {
         assert!(names.len() > 100 && names.is_sorted(), "{names:?}");
     }
     for (line, code, text) in [
-        ("-addr https://127.0.0.1:1/metrics", 1, "is no http:// URL"),
+        ("-addr ftp://127.0.0.1:1/metrics", 1, "is not a valid http:// or https:// URL"),
         ("-addr http://127.0.0.1:1/metrics", 1, "failed to write test key: "),
         ("-download-ver v3.6.0", 1, "this program downloads nothing."),
         ("-addr http://127.0.0.1:1 -download-ver v3.6.0", 1, "specify either 'addr' or 'download-ver'"),
@@ -254,24 +254,20 @@ fn metrics_are_listed_by_name_and_help() {
     }
 }
 
-/// Whose server speaks TLS is told how to have it serve plain text, and that is so.
 #[test]
-fn metrics_of_a_server_with_tls_are_listed_in_plain_text() {
+fn metrics_are_fetched_over_https_from_a_trusted_server() {
     let folder = TempDir::new("dump-metrics-tls");
     let ca = Authority::new(folder.path(), "ca");
     let pair = ca.issue(&Wish::both("server", "etcd", &["127.0.0.1"])).flags("cert-file", "key-file");
-    let plain = format!("http://127.0.0.1:{}", free_ports().0);
-    let flags = [pair[0].clone(), pair[1].clone(), format!("--listen-client-http-urls={plain}")];
     let launch = Launch::new(&our_etcd(), &folder.join("data")).with_tls(true, false);
-    let server = launch.with_flags(&flags.each_ref().map(String::as_str)).start();
-    let dump =
-        |url: &str| ask(&tool("etcd-dump-metrics"), folder.path(), &[], &words(&format!("-addr {url}/metrics")), b"");
-    let refused = dump(&server.client_url());
-    assert!(
-        refused.code == Some(1) && refused.err.contains("--listen-client-http-urls=http://HOST:PORT"),
-        "{refused:?}"
-    );
-    let said = dump(&plain);
+    let server = launch.with_flags(&[&pair[0], &pair[1]]).start();
+    let dump = |trusted: &Authority| {
+        let (file, line) = (trusted.file(), format!("-addr {}/metrics", server.client_url()));
+        ask(&tool("etcd-dump-metrics"), folder.path(), &[("SSL_CERT_FILE", &file)], &words(&line), b"")
+    };
+    let refused = dump(&Authority::new(folder.path(), "other"));
+    assert!(refused.code == Some(1) && refused.err.contains("unknown authority"), "{refused:?}");
+    let said = dump(&ca);
     assert!(said.code == Some(0) && said.out.contains("# name: \"etcd_server_has_leader\""), "{said:?}");
 }
 

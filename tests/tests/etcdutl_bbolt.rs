@@ -233,7 +233,11 @@ fn go_reads_what_ours_rebuilds_compacts_and_cuts() {
         assert_eq!(succeeds(&go, "check small"), "OK\n");
         assert_eq!(succeeds(&go, "keys small key -f hex"), succeeds(&go, "keys db key -f hex"));
         let again = run(&ours, folder, "bbolt compact -o small db");
-        assert!(again.code == Some(1) && again.err.contains("small exists"), "{again:?}");
+        assert!(again.code == Some(1) && again.err.contains("bucket already exists"), "{again:?}");
+        std::fs::write(folder.join("empty"), "").expect("a writable directory");
+        succeeds(&ours, "bbolt compact -o empty db");
+        assert_eq!(succeeds(&go, "check empty"), "OK\n");
+        assert_eq!(succeeds(&go, "keys empty key -f hex"), succeeds(&go, "keys db key -f hex"));
 
         // The last elements of a page go: Go leaves the others' bytes where they were.
         let leaf = succeeds(&go, "pages db");
@@ -370,10 +374,10 @@ fn bench_measures_what_it_wrote_and_leaves_nothing() {
     let said = bench("--gobench-output --work");
     assert!(said.out.starts_with("BenchmarkWrite\t     300\t"), "{said:?}");
     assert!(said.err.starts_with("work: bench.db\n"), "{said:?}");
+    assert_eq!(bench("").code, Some(0), "an existing database is used, and kept");
     let kept = run(&our_etcdutl(), &folder, "bbolt check bench.db");
     assert_eq!(kept.out, "OK\n");
     for (flags, text) in [
-        ("", "bench.db exists"),
         ("--batch-size 7", "the number of iterations must be divisible by the batch size"),
         ("--write-mode x", "the write mode should be one of seq, rnd, seq-nest, or rnd-nest"),
         ("--write-mode seq-nest", "this page store makes none"),

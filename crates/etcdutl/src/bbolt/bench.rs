@@ -1,4 +1,4 @@
-//! `bench`: how fast the page store writes and reads keys, in a file of its own.
+//! `bench`: how fast the page store writes and reads keys.
 
 use super::print;
 use crate::file;
@@ -64,8 +64,12 @@ struct Measured {
 /// `bench`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     let plan = Plan::from_flags(&call.given)?;
-    let keeps = call.given.is_true("work");
-    let path = place(&call.given)?;
+    let path = match call.given.text("path") {
+        "" => temporary_path()?,
+        path => PathBuf::from(path),
+    };
+    // Unlike bbolt, never delete a file that had contents before.
+    let keeps = call.given.is_true("work") || path.metadata().is_ok_and(|file| file.len() > 0);
     if keeps {
         tell(format!("work: {}", path.display()));
     }
@@ -81,12 +85,9 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     }
 }
 
-/// The file, which must not be there: nobody's database is written over.
-fn place(given: &Parsed) -> Result<PathBuf, Exit> {
-    let path = match given.text("path") {
-        "" => std::env::temp_dir().join(format!("bolt-bench-{}", std::process::id())),
-        path => PathBuf::from(path),
-    };
+/// Returns an unused path in the temporary directory.
+fn temporary_path() -> Result<PathBuf, Exit> {
+    let path = std::env::temp_dir().join(format!("bolt-bench-{}", std::process::id()));
     match path.exists() {
         true => Err(Exit::error(format!("{} exists: give the name of a new file", path.display()))),
         false => Ok(path),

@@ -24,12 +24,17 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         let size = std::fs::metadata(path).map(|found| found.len());
         size.map_err(|e| Exit::error(format!("stat {}: {}", path.display(), go::os_text(&e))))
     };
-    if target.exists() {
-        return Err(Exit::error(format!("{} exists: give the name of a new file", target.display())));
-    }
     let db = file::open(&path, true, file::lock_timeout(call))?;
     let before = size(&path)?;
-    if let Err(e) = db.compact_to(RealDisk::shared(), target) {
+    if target.exists() {
+        // As in bbolt, the buckets are added to the existing database. An empty file becomes a new one.
+        let existing = file::open(target, false, file::lock_timeout(call))?;
+        let taken = existing.view().buckets().map_err(file::failed)?;
+        if db.view().buckets().map_err(file::failed)?.iter().any(|name| taken.contains(name)) {
+            return Err(Exit::error("bucket already exists"));
+        }
+        db.copy_to(&existing, &|_| ()).map_err(file::failed)?;
+    } else if let Err(e) = db.compact_to(RealDisk::shared(), target) {
         // Half a copy is none.
         let _ = std::fs::remove_file(target);
         return Err(file::failed(e));

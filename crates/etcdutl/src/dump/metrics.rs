@@ -63,7 +63,7 @@ const KEY: &str = "X19fX3Rlc3Q=";
 
 /// Writes, reads, deletes and watches the key `____test`, so that there are series of these calls; then prints.
 fn dump(url: &str, debug: bool) -> Result<(), Exit> {
-    let address = web::address(url).map_err(fatal)?;
+    let address = web::origin(url).map_err(fatal)?;
     let key = format!("{{\"key\":\"{KEY}\"}}");
     for (what, path) in [("write", "/v3/kv/put"), ("read", "/v3/kv/range"), ("delete", "/v3/kv/deleterange")] {
         let asked = web::ask(&address, "POST", path, &key);
@@ -72,7 +72,7 @@ fn dump(url: &str, debug: bool) -> Result<(), Exit> {
     let watch = format!("{{\"create_request\":{key}}}");
     web::begin(&address, "/v3/watch", &watch).map_err(|why| fatal(format!("failed to watch test key: {why}")))?;
     say(debug, &format!("fetching metrics from {url}"));
-    let path = url.strip_prefix("http://").and_then(|rest| rest.split_once('/')).map_or("", |(_, path)| path);
+    let path = url.split_once("://").and_then(|(_, rest)| rest.split_once('/')).map_or("", |(_, path)| path);
     let path = format!("/{}", if path.is_empty() { "metrics" } else { path });
     let text = web::ask(&address, "GET", &path, "").map_err(|why| fatal(format!("failed to fetch metrics: {why}")))?;
     let mut out = Out::new();
@@ -208,12 +208,12 @@ fn of_two_members(debug: bool) -> Result<(), Exit> {
         std::thread::sleep(POLL);
     }
     say(debug, "started a cluster of two members");
-    let outcome = dump(&format!("http://{address}/metrics"), debug);
+    let outcome = dump(&format!("{address}/metrics"), debug);
     drop(members);
     outcome
 }
 
-fn start(debug: bool) -> Result<(Members, String), String> {
+fn start(debug: bool) -> Result<(Members, web::Origin), String> {
     let text = |e: std::io::Error| go::os_text(&e);
     let program = std::env::current_exe().map_err(text)?.with_file_name("etcd");
     let program = if program.exists() { program } else { PathBuf::from("etcd") };
@@ -236,7 +236,7 @@ fn start(debug: bool) -> Result<(Members, String), String> {
         let started = command.spawn().map_err(|e| format!("{}: {}", program.display(), go::os_text(&e)))?;
         members.processes.push(started);
     }
-    let address = web::address(&urls[0])?;
+    let address = web::origin(&urls[0])?;
     Ok((members, address))
 }
 

@@ -1,83 +1,93 @@
-//! Just enough of HTTP/1.1 to ask a server of etcd's in plain text: one request a connection.
+//! A minimal blocking HTTP/1.1 client with one request per connection. HTTPS trusts the system's CAs.
 
-use std::io::{Read as _, Write as _};
-use std::net::{TcpStream, ToSocketAddrs as _};
+use std::error::Error;
 use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
-/// An answer may not be longer, bytes: metrics of the largest clusters are far shorter.
-const ANSWER_BYTES_MAX: u64 = 64 << 20;
-/// How long nothing may come.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Maximum size of a response in bytes. The metrics of the largest clusters are far smaller.
+const RESPONSE_MAX: u64 = 64 << 20;
+/// Timeout of a request, including connecting.
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A server's address, from `http://host:port`, with or without a path.
+/// The scheme, host and port of a server.
+pub struct Origin {
+    is_tls: bool,
+    host: String,
+    port: u16,
+}
+
+impl std::fmt::Display for Origin {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}://{}", if self.is_tls { "https" } else { "http" }, go::join_host_port(&self.host, self.port))
+    }
+}
+
+/// Returns the origin of `url`.
 ///
 /// # Errors
-/// Another scheme, or none.
-pub fn address(url: &str) -> Result<String, String> {
-    let Some(rest) = url.strip_prefix("http://") else {
-        return Err(format!(
-            "{url} is no http:// URL, and this program speaks plain text only: start the server with \
-             --listen-client-http-urls=http://HOST:PORT besides, and give that"
-        ));
+/// Returns an error unless `url` is a valid HTTP or HTTPS URL.
+pub fn origin(url: &str) -> Result<Origin, String> {
+    let invalid = || format!("{url} is not a valid http:// or https:// URL");
+    let url = go::Url::parse(url).map_err(|_| invalid())?;
+    let (is_tls, default_port) = match url.scheme.as_str() {
+        "http" => (false, 80),
+        "https" => (true, 443),
+        _ => return Err(invalid()),
     };
-    let host = rest.split('/').next().unwrap_or_default();
-    Ok(if host.rsplit_once(':').is_some_and(|(_, port)| !port.is_empty() && !port.contains(']')) {
-        host.to_owned()
-    } else {
-        format!("{host}:80")
-    })
+    let (host, port) = url.host_and_port();
+    let port = if port.is_empty() { default_port } else { port.parse().map_err(|_| invalid())? };
+    Ok(Origin { is_tls, host: host.to_owned(), port })
 }
 
-fn connect(address: &str) -> std::io::Result<TcpStream> {
-    let mut last = std::io::Error::from(std::io::ErrorKind::AddrNotAvailable);
-    for address in address.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&address, PATIENCE) {
-            Ok(stream) => {
-                stream.set_read_timeout(Some(PATIENCE))?;
-                stream.set_write_timeout(Some(PATIENCE))?;
-                return Ok(stream);
-            }
-            Err(e) => last = e,
-        }
-    }
-    Err(last)
-}
-
-fn send(address: &str, method: &str, path: &str, body: &str) -> std::io::Result<TcpStream> {
-    let mut stream = connect(address)?;
-    let len = body.len();
-    let head = format!(
-        "{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\nContent-Type: application/json\r\n\
+/// Sends a request and returns up to `limit` bytes of the raw response.
+fn send(origin: &Origin, method: &str, path: &str, body: &str, limit: u64) -> Result<Vec<u8>, Box<dyn Error>> {
+    let (authority, len) = (go::join_host_port(&origin.host, origin.port), body.len());
+    let request = format!(
+        "{method} {path} HTTP/1.1\r\nHost: {authority}\r\nConnection: close\r\nContent-Type: application/json\r\n\
          Content-Length: {len}\r\n\r\n{body}"
     );
-    stream.write_all(head.as_bytes())?;
-    Ok(stream)
+    let response = async {
+        let stream = TcpStream::connect(&authority).await.map_err(|e| go::os_text(&e))?;
+        if !origin.is_tls {
+            return exchange(stream, &request, limit).await;
+        }
+        let client = tls::Client::new(tls::Live::open(tls::Settings::default())?, &["http/1.1"])?;
+        exchange(client.connect(&origin.host, stream).await?, &request, limit).await
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async { tokio::time::timeout(TIMEOUT, response).await })?
 }
 
-/// Asks, and answers the body.
-///
-/// # Errors
-/// No connection, no answer, or one that says no.
-pub fn ask(address: &str, method: &str, path: &str, body: &str) -> Result<String, String> {
-    let failed = |e: std::io::Error| format!("{method} http://{address}{path}: {}", go::os_text(&e));
-    let stream = send(address, method, path, body).map_err(failed)?;
-    let mut answer = Vec::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer).map_err(failed)?;
-    body_of(&answer).map_err(|why| format!("{method} http://{address}{path}: {why}"))
-}
-
-/// Asks for a stream, and leaves when it begins.
-///
-/// # Errors
-/// No connection, or no answer.
-pub fn begin(address: &str, path: &str, body: &str) -> Result<(), String> {
-    let failed = |e: std::io::Error| format!("POST http://{address}{path}: {}", go::os_text(&e));
-    let mut stream = send(address, "POST", path, body).map_err(failed)?;
-    let mut first = [0; 1024];
-    match stream.read(&mut first).map_err(failed)? {
-        0 => Err(format!("POST http://{address}{path}: no answer")),
-        _ => Ok(()),
+async fn exchange(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    request: &str,
+    limit: u64,
+) -> Result<Vec<u8>, Box<dyn Error>> {
+    stream.write_all(request.as_bytes()).await?;
+    stream.flush().await?;
+    let mut response = Vec::new();
+    match stream.take(limit).read_to_end(&mut response).await? {
+        0 => Err("the server closed the connection without a response".into()),
+        _ => Ok(response),
     }
+}
+
+/// Sends a request and returns the body of the response.
+///
+/// # Errors
+/// Returns an error if the connection fails or the status is not 200.
+pub fn ask(origin: &Origin, method: &str, path: &str, body: &str) -> Result<String, String> {
+    let response = send(origin, method, path, body, RESPONSE_MAX).map_err(|e| e.to_string());
+    response.and_then(|response| body_of(&response)).map_err(|e| format!("{method} {origin}{path}: {e}"))
+}
+
+/// Opens a stream and closes it as soon as its response begins.
+///
+/// # Errors
+/// Returns an error if the connection fails.
+pub fn begin(origin: &Origin, path: &str, body: &str) -> Result<(), String> {
+    send(origin, "POST", path, body, 1).map(drop).map_err(|e| format!("POST {origin}{path}: {e}"))
 }
 
 /// The body of a whole answer, if its code is 200.
@@ -137,9 +147,10 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_those_of_urls_in_plain_text() {
-        assert_eq!(address("http://a:1/metrics"), Ok("a:1".into()));
-        assert_eq!(address("http://[::1]"), Ok("[::1]:80".into()));
-        assert!(address("https://a:1").is_err() && address("a:1").is_err());
+    fn origins_default_to_the_port_of_their_scheme() {
+        assert_eq!(origin("http://a:1/metrics").unwrap().to_string(), "http://a:1");
+        assert_eq!(origin("http://[::1]").unwrap().to_string(), "http://[::1]:80");
+        assert_eq!(origin("https://a").unwrap().to_string(), "https://a:443");
+        assert!(origin("a:1").is_err());
     }
 }
