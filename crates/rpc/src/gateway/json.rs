@@ -5,7 +5,6 @@
 
 use api::pb::etcdserverpb as pb;
 use bytes::{BufMut as _, Bytes, BytesMut};
-use prost::Message as _;
 use prost_reflect::{DescriptorPool, DeserializeOptions, DynamicMessage, MessageDescriptor, SerializeOptions, Value};
 use std::error::Error;
 use std::sync::LazyLock;
@@ -14,9 +13,11 @@ use std::sync::LazyLock;
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(api::pb::DESCRIPTORS).expect("the descriptors are this build's own"));
 
-/// Maximum nesting of objects and arrays in a request. A nested transaction adds three levels, so this covers the 127
-/// that the default `--max-txn-ops` allows. The limit exists because converting a request costs its size times its depth.
-const DEPTH_MAX: usize = 512;
+/// Maximum nesting of objects and arrays in a request, as in Go's encoding/json. A nested transaction adds three levels.
+/// Conversion is recursive and relies on a stack of [`api::wire::STACK_BYTES`].
+const DEPTH_MAX: usize = 10_000;
+/// Nesting up to which a request takes the fast path, whose worst case costs its size times its depth.
+const SHALLOW_MAX: usize = 16;
 
 /// What goes in and out of `/package.Service/Method`; `None` of what is not there.
 pub(crate) fn messages_of(path: &str) -> Option<(MessageDescriptor, MessageDescriptor)> {
@@ -31,35 +32,82 @@ pub(crate) fn messages_of(path: &str) -> Option<(MessageDescriptor, MessageDescr
 /// # Errors
 /// The parser's text.
 pub(crate) fn decode_request(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, String> {
-    if depth(json) > DEPTH_MAX {
-        return Err(format!("JSON is nested more than {DEPTH_MAX} levels deep; send this request over gRPC"));
+    let Shape { depth, has_floats } = shape(json);
+    if depth > DEPTH_MAX {
+        return Err(format!("JSON is nested more than {DEPTH_MAX} levels deep"));
     }
-    transcode(kind, json).or_else(|error| match super::spelling::normalize(kind, json) {
-        Some(json) => transcode(kind, &json),
-        None => Err(error),
-    })
+    let convert = |json: &[u8]| transcode(kind, json, depth).map_err(|e| e.to_string());
+    let normalized = || super::spelling::normalize(kind, json).map(|json| convert(&json));
+    if has_floats {
+        // The parser would silently round them to `f64`.
+        return normalized().unwrap_or_else(|| convert(json));
+    }
+    convert(json).or_else(|error| normalized().unwrap_or(Err(error)))
 }
 
-fn transcode(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, String> {
-    let mut parser = serde_json::Deserializer::from_slice(json);
+fn transcode(kind: &MessageDescriptor, json: &[u8], depth: usize) -> Result<Bytes, Box<dyn Error>> {
+    if depth <= SHALLOW_MAX {
+        return framed(&dynamic_request(kind, serde_json::Deserializer::from_slice(json))?);
+    }
+    // On an error, `from_slice` would scan the input for the line number once per level.
+    let message = dynamic_request(kind, serde_json::Deserializer::from_reader(json))?;
+    match kind.full_name() {
+        "etcdserverpb.TxnRequest" => framed(&typed_txn(message)?),
+        _ => framed(&message),
+    }
+}
+
+fn dynamic_request<'a>(
+    kind: &MessageDescriptor,
+    mut parser: serde_json::Deserializer<impl serde_json::de::Read<'a>>,
+) -> serde_json::Result<DynamicMessage> {
     parser.disable_recursion_limit();
     let lenient = DeserializeOptions::new().deny_unknown_fields(false);
-    let message = DynamicMessage::deserialize_with_options(kind.clone(), &mut parser, &lenient)
-        .and_then(|message| parser.end().map(|()| message))
-        .map_err(|e| e.to_string())?;
+    let message = DynamicMessage::deserialize_with_options(kind.clone(), &mut parser, &lenient)?;
+    parser.end().map(|()| message)
+}
+
+/// Converts a transaction one level at a time, so that [`api::wire::encode`] can encode it in linear time.
+fn typed_txn(mut txn: DynamicMessage) -> Result<pb::TxnRequest, prost::DecodeError> {
+    let mut take_ops = |name| -> Result<Vec<pb::RequestOp>, prost::DecodeError> {
+        let Some(Value::List(mut ops)) = txn.take_field_by_name(name) else { return Ok(Vec::new()) };
+        let mut typed = Vec::with_capacity(ops.len());
+        for op in ops.iter_mut().filter_map(Value::as_message_mut) {
+            typed.push(match op.take_field_by_name("request_txn") {
+                Some(Value::Message(nested)) => {
+                    pb::RequestOp { request: Some(pb::request_op::Request::RequestTxn(typed_txn(nested)?)) }
+                }
+                _ => op.transcode_to()?,
+            });
+        }
+        Ok(typed)
+    };
+    let (success, failure) = (take_ops("success")?, take_ops("failure")?);
+    Ok(pb::TxnRequest { success, failure, ..txn.transcode_to()? })
+}
+
+/// Encodes `message` with its gRPC prefix.
+fn framed(message: &(impl prost::Message + 'static)) -> Result<Bytes, Box<dyn Error>> {
     let length = message.encoded_len();
     let prefix = u32::try_from(length).map_err(|_| format!("a message of {length} bytes"))?;
     let mut out = BytesMut::with_capacity(length + crate::messages::PREFIX);
     out.put_u8(0);
     out.put_u32(prefix);
-    // Room was made.
-    message.encode_raw(&mut out);
+    api::wire::encode(message, &mut out);
     Ok(out.freeze())
 }
 
-/// Returns the deepest nesting of objects and arrays in `json`, which need not be valid.
-fn depth(json: &[u8]) -> usize {
-    let (mut depth, mut deepest, mut in_string) = (0_usize, 0, false);
+/// The properties of a JSON text that decide how it is parsed.
+struct Shape {
+    /// Deepest nesting of objects and arrays.
+    depth: usize,
+    /// Whether an unquoted number has a fraction or an exponent.
+    has_floats: bool,
+}
+
+/// Returns the shape of `json`, which need not be valid.
+fn shape(json: &[u8]) -> Shape {
+    let (mut depth, mut deepest, mut in_string, mut has_floats) = (0_usize, 0, false, false);
     let mut bytes = json.iter();
     while let Some(byte) = bytes.next() {
         match (in_string, byte) {
@@ -67,11 +115,12 @@ fn depth(json: &[u8]) -> usize {
             (true, b'\\') => _ = bytes.next(),
             (false, b'{' | b'[') => depth += 1,
             (false, b'}' | b']') => depth = depth.saturating_sub(1),
+            (false, b'0'..=b'9') => has_floats |= matches!(bytes.as_slice(), [b'.' | b'e' | b'E', ..]),
             _ => {}
         }
         deepest = deepest.max(depth);
     }
-    deepest
+    Shape { depth: deepest, has_floats }
 }
 
 /// Decodes a response. Transactions can nest more deeply than prost allows, so they are converted one level at a time.
@@ -150,6 +199,7 @@ pub(crate) fn escape_html(json: Vec<u8>) -> Vec<u8> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use prost::Message as _;
 
     fn request(path: &str, json: &str) -> Result<Bytes, String> {
         decode_request(&messages_of(path).expect("a method").0, json.as_bytes()).map(|framed| framed.slice(5..))
@@ -191,7 +241,7 @@ mod tests {
         assert_eq!(txn(r"Zm9v\n", r"YmFy\n"), txn("Zm9v", "YmFy"));
         let grant = request("/etcdserverpb.Auth/RoleGrantPermission", r#"{"name":"1.0\n","perm":{"key":"Zm9v\n"}}"#);
         assert_eq!(pb::AuthRoleGrantPermissionRequest::decode(grant.unwrap()).unwrap().name, "1.0\n");
-        for inexact in [r#"{"limit":"1.5"}"#, r#"{"limit":"9007199254740993.0"}"#] {
+        for inexact in [r#"{"limit":"1.5"}"#, r#"{"limit":"9007199254740993.5"}"#] {
             assert!(request("/etcdserverpb.KV/Range", inexact).is_err(), "{inexact}");
         }
     }
@@ -226,9 +276,9 @@ mod tests {
 
     #[test]
     fn depth_ignores_brackets_in_strings() {
-        assert_eq!(depth(br#"{"a":[{"b":"[[{\"[["}],"c":[]}"#), 3);
+        assert_eq!(shape(br#"{"a":[{"b":"[[{\"[["}],"c":[]}"#).depth, 3);
         let error = request("/etcdserverpb.KV/Txn", &"[".repeat(100_000)).unwrap_err();
-        assert!(error.contains("nested more than 512 levels"), "{error}");
+        assert!(error.contains("nested more than 10000 levels"), "{error}");
     }
 
     #[test]

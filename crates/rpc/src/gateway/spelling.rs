@@ -1,7 +1,7 @@
 //! Rewrites JSON values that Go's protojson accepts and prost-reflect does not: base64 with line breaks (Ruby's
-//! `Base64.encode64`, Python's `encodebytes`), and integers that are quoted and have a fraction or an exponent (`"1.0"`).
+//! `Base64.encode64`, Python's `encodebytes`), and integers that have a fraction or an exponent (`"1.0"`, `1e18`).
 //!
-//! This runs only after a request has failed to parse. It does not validate the JSON.
+//! This runs only for a request that has failed to parse or has such a number. It does not validate the JSON.
 
 use prost_reflect::{Kind, MessageDescriptor};
 
@@ -14,14 +14,18 @@ pub(super) fn normalize(request: &MessageDescriptor, json: &[u8]) -> Option<Vec<
     let mut rest = json;
     while let Some(first) = rest.first() {
         let token;
-        (token, rest) = rest.split_at(if *first == b'"' { string_length(rest)? } else { 1 });
+        (token, rest) = rest.split_at(match first {
+            b'"' => string_length(rest)?,
+            b'-' | b'0'..=b'9' => rest.iter().take_while(|byte| b"0123456789+-.eE".contains(byte)).count(),
+            _ => 1,
+        });
         let mut replacement = None;
         match first {
             b'{' => objects.push(expected.take()),
             // The next element of a list has the same type as the one that ends here.
             b'}' => expected = objects.pop()?,
             b'"' if rest.trim_ascii_start().starts_with(b":") => expected = field_kind(objects.last()?.as_ref(), token),
-            b'"' => replacement = expected.as_ref().and_then(|kind| respell(kind, token)),
+            b'"' | b'-' | b'0'..=b'9' => replacement = expected.as_ref().and_then(|kind| respell(kind, token)),
             _ => {}
         }
         out.extend_from_slice(replacement.as_deref().unwrap_or(token));
@@ -46,16 +50,30 @@ fn field_kind(object: Option<&Kind>, key: &[u8]) -> Option<Kind> {
     message.get_field_by_name(name).or_else(|| message.get_field_by_json_name(name)).map(|field| field.kind())
 }
 
-fn respell(kind: &Kind, string: &[u8]) -> Option<Vec<u8>> {
-    /// Larger integers would be rounded on their way through `f64`.
-    const EXACT_MAX: f64 = (1u64 << 53) as f64;
-    let text: String = serde_json::from_slice(string).ok()?;
+fn respell(kind: &Kind, token: &[u8]) -> Option<Vec<u8>> {
+    let unquoted = || serde_json::from_slice::<String>(token).ok();
     match kind {
-        Kind::Bytes => serde_json::to_vec(&text.replace(['\r', '\n'], "")).ok(),
+        Kind::Bytes => serde_json::to_vec(&unquoted()?.replace(['\r', '\n'], "")).ok(),
         Kind::Int32 | Kind::Int64 | Kind::Uint32 | Kind::Uint64 => {
-            let number: f64 = text.parse().ok()?;
-            (number.fract() == 0.0 && number.abs() < EXACT_MAX).then(|| (number as i64).to_string().into_bytes())
+            let text = unquoted().or_else(|| String::from_utf8(token.to_vec()).ok())?;
+            // Quoted, because the parser reads an unquoted integer that is out of range as a float.
+            Some(format!("\"{}\"", exact_integer(&text)?).into_bytes())
         }
         _ => None,
     }
+}
+
+/// Returns the value of a JSON number without rounding, or `None` if it is malformed, fractional or too large.
+fn exact_integer(text: &str) -> Option<i128> {
+    text.parse::<serde_json::Number>().ok()?;
+    let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
+    let digits = [whole, fraction].concat();
+    let significant = digits.trim_end_matches('0');
+    if matches!(significant, "" | "-") {
+        return Some(0);
+    }
+    let zeros = whole.len().checked_add_signed(exponent.parse().ok()?);
+    let zeros = u32::try_from(zeros?.checked_sub(significant.len())?).ok()?;
+    significant.parse::<i128>().ok()?.checked_mul(10_i128.checked_pow(zeros)?)
 }
