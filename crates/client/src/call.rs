@@ -342,19 +342,29 @@ impl Client {
             }
             attempt += 1;
             // Without a connection all endpoints have been tried, patiently.
-            let again = (method.repeatable || unsent) && link.is_some() && attempt < ATTEMPTS_MAX;
-            if !again || status.code() != Code::Unavailable {
+            let is_transient = (method.repeatable || unsent) && status.code() == Code::Unavailable;
+            if !(is_transient || self.is_worth_resending(&status)) || link.is_none() || attempt == ATTEMPTS_MAX {
                 return Err(status.into());
             }
-            if !self.rests(attempt, ROUND_WAIT, self.deadline).await {
+            // As in clientv3, back off after each quorum of endpoints.
+            let ends_round = attempt.is_multiple_of(self.pool.len() / 2 + 1);
+            if ends_round && within(self.deadline, tokio::time::sleep(ROUND_WAIT)).await.is_none() {
                 return Err(Error::DeadlineExceeded);
             }
         }
     }
 
-    /// Waits where so many attempts end a round: all endpoints are tried before anyone is asked again. False: `end` comes first.
-    async fn rests(&self, attempts: usize, wait: Duration, end: Option<Instant>) -> bool {
-        !attempts.is_multiple_of(self.pool.len() / 2 + 1) || within(end, tokio::time::sleep(wait)).await.is_some()
+    /// Returns whether the server rejected a request without effect, and the same request may succeed next time (clientv3's
+    /// `isSafeRetry` and `refreshToken`).
+    fn is_worth_resending(&self, status: &Status) -> bool {
+        let error = Error::from(status.clone());
+        // A client that authenticates by certificate has no token to refresh when an auth change overtakes its write.
+        self.can_avoid_learner(&error) || error.is(&api::Error::AuthOldRevision) && self.speaker.token().is_none()
+    }
+
+    /// Returns whether `error` is a learner's rejection, and there is another endpoint to try.
+    pub(crate) fn can_avoid_learner(&self, error: &Error) -> bool {
+        error.is(&api::Error::NotSupportedForLearner) && self.pool.len() > 1
     }
 
     pub(crate) fn is_over(&self) -> bool {
@@ -398,7 +408,8 @@ impl Client {
                 Ok(stream) => return Ok(stream),
                 Err(failed) => failed,
             };
-            let (again, e) = (failed.unsent && failed.link.is_some() && attempt < ATTEMPTS_MAX, failed.into());
+            let is_safe = failed.unsent || self.is_worth_resending(&failed.status);
+            let (again, e) = (is_safe && failed.link.is_some() && attempt < ATTEMPTS_MAX, failed.into());
             attempt += 1;
             if refused < LOGINS_MAX && self.speaker.may_mend(&e) {
                 self.log_in_again(logins, refused).await?;

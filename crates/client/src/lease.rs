@@ -21,8 +21,9 @@ const RECONNECT_WAIT: Duration = Duration::from_millis(500);
 const FIRST_ANSWER_WAIT: Duration = Duration::from_secs(1);
 
 /// Whether another stream, perhaps of another member, may do better. `not a primary lessor` has no code of its own.
-fn may_pass(e: &Error) -> bool {
-    matches!(e.code(), Some(Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled))
+fn may_pass(client: &Client, e: &Error) -> bool {
+    client.can_avoid_learner(e)
+        || matches!(e.code(), Some(Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled))
 }
 
 impl Client {
@@ -44,7 +45,7 @@ impl Client {
             match outcome.await {
                 Ok(Some(response)) => return Ok(response),
                 Ok(None) => {}
-                Err(e) if !may_pass(&e) => return Err(e),
+                Err(e) if !may_pass(self, &e) => return Err(e),
                 Err(_) => {}
             }
             tokio::time::sleep(RECONNECT_WAIT).await;
@@ -107,7 +108,9 @@ impl KeepAlive {
                     return Ok(Some(response));
                 }
                 // While the lease lives another member may renew it, as clientv3 has it: this one may be a learner.
-                Some(Err(e)) if !may_pass(&e) && (self.lives_until.is_none() || self.is_final(&e)) => return Err(e),
+                Some(Err(e)) if !may_pass(&self.client, &e) && (self.lives_until.is_none() || self.is_final(&e)) => {
+                    return Err(e);
+                }
                 // Nobody there, or a stream that can't go on.
                 Some(Ok(None) | Err(_)) => {}
                 // Silence has lasted long enough.

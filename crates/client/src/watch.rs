@@ -56,7 +56,7 @@ impl Watch {
                 }
                 // The server ended the stream without a word: another one goes on.
                 Ok(None) => self.reopen_soon().await,
-                Err(e) if may_pass(&e) => self.reopen_soon().await,
+                Err(e) if may_pass(&e) || self.client.can_avoid_learner(&e) => self.reopen_soon().await,
                 Err(e) => return Err(e),
             }
         }

@@ -78,6 +78,29 @@ async fn a_write_that_fails_with_no_leader_is_not_retried() {
 }
 
 #[tokio::test]
+async fn a_write_that_reaches_a_learner_goes_to_the_next_endpoint() {
+    let learner = Fake::start(|_, _| Act::Refuse(api::Error::NotSupportedForLearner)).await;
+    let voter = Fake::start(|_, _| Act::message(&pb::PutResponse::default())).await;
+    let endpoints = vec![learner.address.clone(), voter.address.clone()];
+    let client = Client::connect(Config { endpoints, ..Config::default() }).await.expect("a client");
+    while learner.count("Put") == 0 {
+        client.put(pb::PutRequest::default()).await.expect("a put");
+    }
+    let alone = learner.client().await.put(pb::PutRequest::default()).await;
+    assert_eq!(alone, Err(Error::of(&api::Error::NotSupportedForLearner)));
+}
+
+#[tokio::test]
+async fn a_write_without_a_token_is_resent_after_a_concurrent_auth_change() {
+    let fake = Fake::start(|_, before| match before {
+        0 => Act::Refuse(api::Error::AuthOldRevision),
+        _ => Act::message(&pb::PutResponse::default()),
+    })
+    .await;
+    fake.client().await.put(pb::PutRequest::default()).await.expect("a put");
+}
+
+#[tokio::test]
 async fn new_clients_spread_their_first_call_over_the_endpoints() {
     let start = || Fake::start(|_, _| Act::message(&pb::PutResponse::default()));
     let fakes = [start().await, start().await];
