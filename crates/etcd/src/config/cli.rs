@@ -270,9 +270,14 @@ fn from_flags_and_env(
 /// Flag and key have the same name.
 fn tell_of_deprecated(config: &Config, is_given: impl Fn(&str) -> bool, notes: &mut Vec<Note>) {
     for (name, text) in [("max-snapshots", MAX_SNAPSHOTS), ("v2-deprecation", V2_DEPRECATION)] {
-        if is_given(name) && !(name == "v2-deprecation" && config.drops_v2_data()) {
+        if is_given(name) {
             notes.push(Note::new(Level::Warn, text));
         }
+    }
+    if config.drops_v2_data() {
+        let text =
+            "oxetcd does not ignore this value of --v2-deprecation: any v2 keys in the data directory are discarded";
+        notes.push(Note::new(Level::Warn, text));
     }
 }
 

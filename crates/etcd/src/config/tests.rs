@@ -440,6 +440,8 @@ fn deprecated_flags_are_warned_of_and_those_of_the_distant_past_dropped() {
     std::fs::remove_file(path).unwrap();
     let v2 = "--v2-deprecation is deprecated and scheduled for removal in v3.8. The default value is enforced, ignoring user input.";
     assert_eq!(told("--v2-deprecation=gone", &[]), warns(v2));
+    let dropping = told("--v2-deprecation=write-only-drop-data", &[]);
+    assert!(dropping[0].1 == v2 && dropping[1].1.contains("discarded"), "{dropping:?}");
     for ignored in table::IGNORED {
         assert_eq!(told(&format!("--{ignored}"), &[]), warns("flag is no longer supported"), "{ignored}");
     }
