@@ -9,7 +9,7 @@ conversations! {
     users_and_tokens_over_http => gateway::authentication,
 }
 
-use oxetcd_tests::places::our_etcd;
+use oxetcd_tests::places::{go_etcd, our_etcd};
 use oxetcd_tests::process::Launch;
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::web;
@@ -203,12 +203,67 @@ fn w2_any_language_works_over_plain_http() {
 fn a_request_without_end_is_refused() {
     let folder = TempDir::new("gateway-endless");
     let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&["--max-request-bytes=1000"]).start();
-    let body = format!(r#"{{"key":"{}"}}"#, "A".repeat(2 << 20));
+    let body = format!(r#"{{"x":[{}"#, "{},".repeat(1 << 19));
     let reply = web::post(&server.client_address(), "/v3/kv/put", &body);
     assert_eq!((reply.status, &reply.json()["code"]), (429, &8.into()), "{}", reply.body);
     // A stream is told so, too, and does not go on as if nothing had been asked.
     for path in ["/v3/watch", "/v3/lease/keepalive"] {
         let reply = web::post(&server.client_address(), path, &body);
-        assert!(reply.body.contains("oxetcd: the JSON of a request may have"), "{path}: {}", reply.body);
+        assert!(reply.body.contains("oxetcd: the JSON of this request needs more than"), "{path}: {}", reply.body);
     }
+}
+
+/// Calls `check` with the client address of our server, and of Go's if it is available.
+fn on_both_servers(label: &str, flags: &[&str], check: impl Fn(&str)) {
+    for program in go_etcd("3.7").into_iter().chain([our_etcd()]) {
+        println!("checking {}", program.display());
+        let folder = TempDir::new(label);
+        let server = Launch::new(&program, &folder.join("data")).with_flags(flags).start();
+        check(&server.client_address());
+    }
+}
+
+#[test]
+fn integers_with_a_fraction_or_an_exponent_are_exact() {
+    on_both_servers("gateway-integers", &[], |address| {
+        for (number, expected) in [
+            ("1e18", Some("1000000000000000000")),
+            ("9007199254740993.0", Some("9007199254740993")),
+            ("9.223372036854775807E+18", Some("9223372036854775807")),
+            ("-92233720368547758080e-1", Some("-9223372036854775808")),
+            ("0.012e3", Some("12")),
+            ("9.223372036854775808e18", None),
+            ("15e-1", None),
+            ("1e999999999", None),
+        ] {
+            for body in [format!(r#"{{"ID":"{number}"}}"#), format!(r#"{{"ID":{number}}}"#)] {
+                let reply = web::post(address, "/v3/lease/timetolive", &body);
+                assert_eq!(reply.json()["ID"].as_str(), expected, "{body}: {reply:?}");
+            }
+        }
+    });
+}
+
+#[test]
+fn json_may_nest_10000_levels_deep() {
+    on_both_servers("gateway-depth", &["--max-txn-ops=5000"], |address| {
+        let txn = |innermost: &str| {
+            let body = r#"{"success":[{"request_txn":"#.repeat(3332) + innermost + &"}]}".repeat(3332);
+            web::post(address, "/v3/kv/txn", &body)
+        };
+        let reply = txn(r#"{"compare":[{"key":"YQ==","version":7}],"failure":[{"request_put":{"key":"YQ=="}}]}"#);
+        let count = |text| reply.body.matches(text).count();
+        assert_eq!((count("response_txn"), count("response_put")), (3332, 1), "{:.300}", reply.body);
+        assert_eq!(txn(r#"{"success":[{"request_put":{"key":"YQ==","x":[]}}]}"#).status, 400, "one level more");
+        assert_eq!(txn(r#"{"success":1}"#).status, 400);
+    });
+}
+
+#[test]
+fn whitespace_and_escapes_do_not_count_against_the_request_size() {
+    on_both_servers("gateway-verbose", &["--max-request-bytes=400000"], |address| {
+        let body = format!(r#"{{"key":"YQ==",{}"value":"{}"}}"#, " ".repeat(2 << 20), r"\u0041".repeat(500_000));
+        let reply = web::post(address, "/v3/kv/put", &body);
+        assert_eq!(reply.status, 200, "{reply:?}");
+    });
 }

@@ -216,7 +216,11 @@ async fn messages_that_never_end_hold_bounded_memory_and_not_for_ever() {
                 client.send_request(request.body(()).expect("it is valid"), false).expect("sent");
             body.send_data(part.clone(), false).expect("sent");
             hoarders.spawn(async move {
-                let response = response.await.expect("a refusal");
+                let response = match response.await {
+                    // The connection was evicted.
+                    Err(e) if e.is_io() => return,
+                    response => response.expect("a refusal"),
+                };
                 let why = Status::from_header_map(response.headers()).expect("a status");
                 assert!(is_about_the_budget(why.message()), "{why}");
                 drop(body);
@@ -242,7 +246,8 @@ async fn json_that_never_ends_holds_bounded_memory_and_not_for_ever() {
             let mut said = String::new();
             // A connection that is closed over unread bytes is reset, and its answer may be lost.
             if tcp.write_all(&part).await.is_ok() && tcp.read_to_string(&mut said).await.is_ok() {
-                assert!(is_about_the_budget(&said), "{said}");
+                // An evicted connection gets no response.
+                assert!(said.is_empty() || is_about_the_budget(&said), "{said}");
             }
         });
     }

@@ -5,11 +5,11 @@ use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{Tra
 use opentelemetry_proto::tonic::collector::trace::v1::{ExportTraceServiceRequest, ExportTraceServiceResponse};
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value::Value};
 use opentelemetry_proto::tonic::trace::v1::Span;
-use oxetcd_tests::ask;
 use oxetcd_tests::places::{Reference, our_etcd};
 use oxetcd_tests::process::{Launch, Server};
 use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::wire::Wire;
+use oxetcd_tests::{ask, web};
 use prost::Message as _;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -116,7 +116,7 @@ impl Collector {
         launch
     }
 
-    /// Waits until there are so many spans of calls. Spans of what happens within a call are Go's alone.
+    /// Waits until there are so many spans of calls.
     async fn calls(&mut self, count: usize) -> &[Seen] {
         while self.spans.len() < count {
             let next = tokio::time::timeout(PATIENCE, self.exports.recv()).await;
@@ -146,7 +146,7 @@ async fn put(server: &Server, parent: Option<&str>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_are_told_to_a_collector_as_by_go_but_for_keys() {
+async fn call_spans_match_go() {
     let folder = TempDir::new("spans-calls");
     let mut all = Vec::new();
     for (n, etcd) in programs().iter().enumerate() {
@@ -182,7 +182,7 @@ async fn calls_are_told_to_a_collector_as_by_go_but_for_keys() {
         if n == 0 {
             let told = String::from_utf8_lossy(&collector.bytes);
             assert!(told.contains("etcdserverpb.Auth/UserAdd"));
-            assert!(!told.contains("planted"), "{told}");
+            assert!(!told.contains(SECRET), "{told}");
         }
         all.push(spans);
     }
@@ -233,4 +233,87 @@ async fn a_collector_that_is_away_keeps_nobody_waiting() {
     assert!(server.wait_for_log("the collector takes no spans", PATIENCE), "{}", server.log());
     put(&server, Some(SAMPLED)).await;
     server.stop();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn child_spans_and_error_texts_match_go() {
+    const CHILDREN: [&str; 11] = [
+        "KV/Compact compact",
+        "KV/DeleteRange delete_range",
+        "KV/Put put",
+        "KV/Range range",
+        "KV/RangeStream range_streaming",
+        "KV/Txn txn",
+        "Lease/LeaseGrant lease_grant",
+        "Lease/LeaseKeepAlive lease_renew",
+        "Lease/LeaseRevoke lease_revoke",
+        "Watch/Watch watch",
+        "v3electionpb.Election/Leader range",
+    ];
+    let folder = TempDir::new("spans-children");
+    let mut all = Vec::new();
+    for (n, etcd) in programs().iter().enumerate() {
+        let mut collector = Collector::start().await;
+        let flags = ["--distributed-tracing-sampling-rate=1000000"];
+        let server = collector.launch(etcd, &folder.join(&format!("data{n}")), AT_ONCE, &flags).start();
+        for (path, body) in [
+            ("lease/grant", r#"{"ID":7,"TTL":600}"#),
+            ("lease/keepalive", r#"{"ID":7}"#),
+            ("kv/put", r#"{"key":"YQ=="}"#),
+            ("kv/range", r#"{"key":"YQ==","range_end":"Yg==","limit":3,"revision":2,"keys_only":true}"#),
+            ("kv/txn", r#"{"compare":[{"key":"Yg=="}],"success":[{"request_put":{"key":"Yw==","lease":7}}]}"#),
+            ("kv/deleterange", r#"{"key":"YQ==","range_end":"Yg=="}"#),
+            ("kv/compaction", r#"{"revision":2,"physical":true}"#),
+            ("election/leader", r#"{"name":"ZQ=="}"#),
+            ("lease/revoke", r#"{"ID":7}"#),
+        ] {
+            web::post(&server.client_address(), &format!("/v3/{path}"), body);
+        }
+        let wire = Wire::connect(&server.client_url()).await;
+        wire.collect::<_, pb::RangeStreamResponse>(ask::RANGE_STREAM, &ask::range("a", "z")).await.1.expect("a range");
+        let body = r#"{"create_request":{"key":"YQ==","range_end":"AA==","prev_kv":true}}"#;
+        web::open(&server.client_address(), "POST", "/v3/watch", &[], body).hang_up();
+
+        let (mut spans, mut children) = (Vec::<Span>::new(), BTreeMap::new());
+        while children.len() < CHILDREN.len() {
+            let next = tokio::time::timeout(PATIENCE, collector.exports.recv()).await;
+            let export = next.unwrap_or_else(|_| panic!("{etcd:?}: only {children:#?}")).expect("the collector runs");
+            spans.extend(export.resource_spans.into_iter().flat_map(|of| of.scope_spans).flat_map(|of| of.spans));
+            for span in &spans {
+                let Some(parent) = spans.iter().find(|parent| parent.span_id == span.parent_span_id) else { continue };
+                let name = format!("{} {}", parent.name.trim_start_matches("etcdserverpb."), span.name);
+                if CHILDREN.contains(&name.as_str()) {
+                    children.insert(name, (span.kind, attributes(&span.attributes)));
+                }
+            }
+        }
+        let failed = spans.iter().find(|span| span.name == "v3electionpb.Election/Leader").expect("it has a child");
+        assert_eq!(failed.status.as_ref().expect("a status").message, "election: no leader");
+        assert_eq!(children["KV/Put put"].1["key"], "a");
+        all.push(children);
+    }
+    assert_eq!(all.first(), all.last());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_exporter_connects_through_https_proxy() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    let folder = TempDir::new("spans-proxy");
+    let mut collector = Collector::start().await;
+    let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let flags = ["--distributed-tracing-address=collector.invalid:4317"];
+    let mut launch = collector.launch(&our_etcd(), &folder.join("data"), AT_ONCE, &flags);
+    launch.env.insert("HTTPS_PROXY".into(), format!("http://{}", proxy.local_addr().expect("it is bound")));
+    let server = launch.start();
+    put(&server, Some(SAMPLED)).await;
+    let (mut client, _) = tokio::time::timeout(PATIENCE, proxy.accept()).await.expect("the proxy is used").unwrap();
+    let mut header = String::new();
+    while !header.ends_with("\r\n\r\n") {
+        header.push(client.read_u8().await.unwrap().into());
+    }
+    assert!(header.starts_with("CONNECT collector.invalid:4317 "), "{header}");
+    client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+    let mut target = tokio::net::TcpStream::connect(&collector.address).await.unwrap();
+    tokio::spawn(async move { tokio::io::copy_bidirectional(&mut client, &mut target).await });
+    assert_eq!(collector.calls(1).await[0].name, "etcdserverpb.KV/Put");
 }

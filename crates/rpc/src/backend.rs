@@ -1,6 +1,7 @@
 //! What the doors need of the member behind them. The driver (crate `etcd`) implements it; tests have their own.
 
 use crate::metrics::Figures;
+use crate::spans::Span;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -20,11 +21,11 @@ pub struct Caller {
     /// The common name of the certificate that the client showed, verified, where certificates stand for users
     /// (`--client-cert-auth`). Not of calls that come through the gateway: those show the gateway's own.
     pub common_name: Option<String>,
-    /// The client's deadline (`grpc-timeout`), measured from arrival.
-    pub timeout: Option<std::time::Duration>,
     /// Takes the place of the credentials in the internal calls of a long wait, which may outlast a token. Never set from a
     /// client's request.
     pub principal: Option<Who>,
+    /// The span of the call, if it is sampled for distributed tracing.
+    pub span: Option<Arc<dyn Span>>,
 }
 
 impl Caller {

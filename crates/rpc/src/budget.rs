@@ -9,19 +9,30 @@
 //! | [`STREAM_STATE`] | watchers, and the queues of Watch and LeaseKeepAlive streams | the Watch stream fails; keepalives are read more slowly |
 //! | [`CONNECTIONS`] | open streams, their headers, and connection buffers | the growing connection is closed |
 //!
-//! Responses are limited separately, see [`crate::responses`].
+//! Unsent responses are counted here too, but have their own rules; see [`crate::responses`].
 //!
-//! Invariants:
-//! * Nothing waits for a budget, because an unread stream would block the streams on its connection that could free memory.
-//! * The last eighth of each budget is reserved for small claims, so that large ones cannot starve them.
+//! # Fairness
+//!
+//! Every claim belongs to an [`Owner`], which is one client connection. Until a budget reaches its limit, any owner may take
+//! any part of it. Beyond the limit, an owner may only grow up to its *fair share*: the limit, divided equally among the
+//! hosts that hold memory, and then among each host's connections. Such growth comes from a reserve. When the reserve runs
+//! low, the connections that exceed their share the most are *evicted*, that is, closed.
+//!
+//! # Invariants
+//!
+//! * Requests never wait for a budget, because an unread stream would block the streams on its connection that could free
+//!   memory.
 //! * Claims of up to [`EXEMPT`] bytes are always granted. They are covered by the cost of their stream.
 
 use crate::services::status;
 use bytes::Bytes;
+use futures_util::task::AtomicWaker;
 use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
@@ -29,43 +40,190 @@ use tonic::Status;
 
 /// Size in bytes up to which a claim is not counted.
 pub(crate) const EXEMPT: usize = 4 << 10;
-/// Size in bytes up to which a request may use the reserve: one frame plus the start of a request from the previous frame.
+/// Size in bytes of one frame plus the start of a request from the previous frame.
 pub(crate) const SMALL: usize = 32 << 10;
 /// How long a call may wait for its client while more than half of the budget is in use. Clients time out sooner.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Twice as large as the backlog that the WAL accepts, so that a burst which the member can take is not refused here.
-static REQUESTS: Budget = Budget::new(1 << 30, SMALL);
-/// Enough for about 3 million watchers. A stream with a full keepalive queue is still a small claim.
-static STREAM_STATE: Budget = Budget::cumulative(1 << 30, 2 << 20);
-/// Enough for about 110,000 streams. A connection with 500 streams is still a small claim.
-pub(crate) static CONNECTIONS: Budget = Budget::cumulative(1 << 30, 4 << 20);
+/// Limit of each budget in bytes. With the reserve, a budget holds about 1 GiB.
+const LIMIT: usize = 864 << 20;
+
+/// Larger than the backlog that the WAL accepts, so that a burst which the member can take is not refused here.
+static REQUESTS: Budget = Budget::new(LIMIT);
+/// Enough for about 2.5 million watchers.
+static STREAM_STATE: Budget = Budget::new(LIMIT);
+/// Enough for about 100,000 streams.
+pub(crate) static CONNECTIONS: Budget = Budget::new(LIMIT);
+
+/// The client connection to which memory is attributed. Clones refer to the same connection.
+#[derive(Clone, Debug, Default)]
+pub struct Owner(Arc<OwnerState>);
+
+#[derive(Debug, Default)]
+struct OwnerState {
+    /// `None` for a Unix socket.
+    remote: Option<SocketAddr>,
+    is_evicted: AtomicBool,
+    waker: AtomicWaker,
+    /// Bytes written to the connection.
+    sent: AtomicU64,
+    delayed_reads: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Owner {
+    pub(crate) fn new(remote: Option<SocketAddr>) -> Owner {
+        Owner(Arc::new(OwnerState { remote, ..OwnerState::default() }))
+    }
+
+    /// Returns the connection on which a [relayed](crate::relay) request arrived.
+    pub fn of<B>(request: &http::Request<B>) -> Owner {
+        request.extensions().get().cloned().unwrap_or_default()
+    }
+
+    /// Makes the connection close, which releases its memory.
+    pub(crate) fn evict(&self) {
+        if !self.0.is_evicted.swap(true, Ordering::AcqRel) {
+            crate::policed::log_eviction(self.0.remote);
+            self.0.waker.wake();
+        }
+    }
+
+    /// Completes when the connection must close. Only the task that drives the connection may call this.
+    pub(crate) fn poll_evicted(&self, cx: &mut Context<'_>) -> Poll<()> {
+        self.0.waker.register(cx.waker());
+        if self.is_evicted() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    pub(crate) fn add_sent(&self, bytes: usize) {
+        self.0.sent.fetch_add(bytes as u64, Ordering::Relaxed);
+    }
+
+    /// Returns the number of bytes written to the connection so far.
+    pub(crate) fn sent(&self) -> u64 {
+        self.0.sent.load(Ordering::Relaxed)
+    }
+
+    /// Returns the lock that limits the connection to one read response at a time while memory is short.
+    pub(crate) fn delayed_reads(&self) -> Arc<tokio::sync::Mutex<()>> {
+        self.0.delayed_reads.clone()
+    }
+
+    fn is_evicted(&self) -> bool {
+        self.0.is_evicted.load(Ordering::Acquire)
+    }
+
+    fn host(&self) -> Option<IpAddr> {
+        self.0.remote.map(|remote| remote.ip())
+    }
+
+    fn key(&self) -> usize {
+        Arc::as_ptr(&self.0).addr()
+    }
+}
 
 /// A number of bytes that claims share.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    /// The last claim to be granted may exceed the limit, so that a single request is never too large.
     limit: usize,
-    /// Size up to which a claim may use the reserve.
-    small: usize,
-    /// Whether a claim is a sum that can grow without end. Its own size then counts against its further growth.
-    is_cumulative: bool,
-    taken: AtomicUsize,
+    usage: Mutex<Usage>,
+}
+
+#[derive(Debug)]
+struct Usage {
+    total: usize,
+    /// The owners that hold memory, by host and then by [`Owner::key`].
+    hosts: BTreeMap<Option<IpAddr>, BTreeMap<usize, Holder>>,
+}
+
+#[derive(Debug)]
+struct Holder {
+    owner: Owner,
+    bytes: usize,
+}
+
+impl Usage {
+    /// Records that a claim of `owner` changes from `before` to `after` bytes. Returns the owner's new total.
+    fn change(&mut self, owner: &Owner, before: usize, after: usize) -> usize {
+        self.total = self.total - before + after;
+        let holders = self.hosts.entry(owner.host()).or_default();
+        let holder = holders.entry(owner.key()).or_insert_with(|| Holder { owner: owner.clone(), bytes: 0 });
+        holder.bytes = holder.bytes - before + after;
+        let held = holder.bytes;
+        if held == 0 {
+            holders.remove(&owner.key());
+            if holders.is_empty() {
+                self.hosts.remove(&owner.host());
+            }
+        }
+        held
+    }
+
+    /// Evicts owners, starting with the one that exceeds its fair share the most, until the rest hold at most `target`.
+    fn evict_down_to(&self, target: usize) {
+        let weighted =
+            self.hosts.values().flat_map(|host| host.values().map(|h| (h.bytes.saturating_mul(host.len()), h)));
+        let mut live: Vec<_> = weighted.filter(|(_, holder)| !holder.owner.is_evicted()).collect();
+        let mut total: usize = live.iter().map(|(_, holder)| holder.bytes).sum();
+        if total > target {
+            live.sort_unstable_by_key(|(weight, _)| *weight);
+        }
+        while let Some((_, holder)) = live.pop().filter(|_| total > target) {
+            holder.owner.evict();
+            total -= holder.bytes;
+        }
+    }
 }
 
 impl Budget {
-    const fn new(limit: usize, small: usize) -> Budget {
-        Budget { limit, small, is_cumulative: false, taken: AtomicUsize::new(0) }
+    pub const fn new(limit: usize) -> Budget {
+        Budget { limit, usage: Mutex::new(Usage { total: 0, hosts: BTreeMap::new() }) }
     }
 
-    const fn cumulative(limit: usize, small: usize) -> Budget {
-        Budget { limit, small, is_cumulative: true, taken: AtomicUsize::new(0) }
+    /// Returns the sum of all claims, in bytes.
+    pub fn total(&self) -> usize {
+        self.usage.lock().total
+    }
+
+    /// Returns the sum of the claims of `owner`, in bytes.
+    pub fn held_by(&self, owner: &Owner) -> usize {
+        self.usage.lock().hosts.get(&owner.host()).and_then(|host| host.get(&owner.key())).map_or(0, |h| h.bytes)
+    }
+
+    /// Returns the owners that hold a part of this budget.
+    pub fn owners(&self) -> Vec<Owner> {
+        self.usage.lock().hosts.values().flat_map(BTreeMap::values).map(|holder| holder.owner.clone()).collect()
+    }
+
+    /// Changes a claim of `owner` from `before` to `after` bytes, and returns whether that was allowed.
+    ///
+    /// The reserve has three equal parts. Using the second starts evictions. The third is only for owners that hold very
+    /// little, so that ordinary requests succeed even while evicted connections are still releasing their memory.
+    fn try_change(&self, owner: &Owner, before: usize, after: usize) -> bool {
+        let mut usage = self.usage.lock();
+        let held = usage.change(owner, before, after);
+        if after <= before || usage.total <= self.limit {
+            return true;
+        }
+        let part = self.limit / 16;
+        let fair_share = self.limit / usage.hosts.len() / usage.hosts[&owner.host()].len();
+        let reserve = if held <= part / 16 { 3 * part } else { 2 * part };
+        let is_allowed = held <= fair_share && !owner.is_evicted() && usage.total <= self.limit + reserve;
+        if !is_allowed {
+            usage.change(owner, after, before);
+        } else if usage.total > self.limit + part {
+            usage.evict_down_to(self.limit);
+        }
+        is_allowed
     }
 }
 
-/// A part of a budget, released on drop. It is boxed because most calls claim nothing and their futures are moved.
+/// A part of a budget, released on drop.
 #[derive(Debug, Default)]
-pub(crate) struct Claim(Option<Box<Share>>);
+pub(crate) struct Claim {
+    owner: Owner,
+    /// Boxed because most calls claim nothing and their futures are moved.
+    share: Option<Box<Share>>,
+}
 
 #[derive(Debug)]
 struct Share {
@@ -76,20 +234,36 @@ struct Share {
 }
 
 impl Claim {
+    /// Creates an empty claim.
+    pub fn new(owner: &Owner) -> Claim {
+        Claim { owner: owner.clone(), share: None }
+    }
+
+    pub fn owner(&self) -> &Owner {
+        &self.owner
+    }
+
+    /// Moves the claimed bytes into a new claim, and leaves this one empty.
+    pub fn take(&mut self) -> Claim {
+        Claim { owner: self.owner.clone(), share: self.share.take() }
+    }
+
     /// Sets the size of this claim on [`REQUESTS`] to `bytes`.
     ///
+    /// A request counts as at most three quarters of the budget, so that one request of any permitted size fits.
+    ///
     /// # Errors
-    /// Returns `too many requests` if the claim would grow and the budget is exhausted.
+    /// Returns `too many requests` if the claim would grow and the budget is exhausted for its owner.
     #[inline]
     pub fn hold(&mut self, bytes: usize) -> Result<(), Status> {
-        self.hold_in(&REQUESTS, bytes)
+        self.hold_in(&REQUESTS, bytes.min(LIMIT / 4 * 3))
     }
 
     /// Like [`Claim::hold`], for any budget. A claim must always be used with the same budget.
     #[inline]
     pub fn hold_in(&mut self, budget: &'static Budget, bytes: usize) -> Result<(), Status> {
         if bytes <= EXEMPT {
-            self.0 = None;
+            self.release();
             return Ok(());
         }
         self.resize(budget, bytes)
@@ -97,42 +271,51 @@ impl Claim {
 
     /// Returns whether the claim is too small to be counted.
     pub fn is_exempt(&self) -> bool {
-        self.0.is_none()
+        self.share.is_none()
     }
 
     fn resize(&mut self, budget: &'static Budget, bytes: usize) -> Result<(), Status> {
-        let share = self.0.get_or_insert_with(|| Box::new(Share { budget, bytes: 0, timer: None }));
-        let before = share.bytes;
-        if bytes == before {
-            return Ok(());
+        let share = self.share.get_or_insert_with(|| Box::new(Share { budget, bytes: 0, timer: None }));
+        if bytes != share.bytes && !budget.try_change(&self.owner, share.bytes, bytes) {
+            return Err(status(&api::Error::RequestTooManyRequests));
         }
-        let limit = if bytes <= budget.small { budget.limit } else { budget.limit - budget.limit / 8 };
-        let own = if budget.is_cumulative { 0 } else { before };
-        let change = |taken: usize| (bytes < before || taken - own < limit).then(|| taken - before + bytes);
-        let changed = budget.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, change);
-        changed.map(|_| share.bytes = bytes).map_err(|_| status(&api::Error::RequestTooManyRequests))
+        share.bytes = bytes;
+        Ok(())
+    }
+
+    /// Empties the claim.
+    pub fn release(&mut self) {
+        if let Some(share) = self.share.take() {
+            share.budget.usage.lock().change(&self.owner, share.bytes, 0);
+        }
     }
 
     /// Restarts the timer of [`Claim::poll_overdue`]. Call this when a request has arrived completely.
     pub fn renew(&mut self) {
-        if let Some(share) = &mut self.0 {
+        if let Some(share) = &mut self.share {
             share.timer = None;
         }
     }
 
     /// Completes when a call that is waiting for its client must fail, because other calls need the memory.
     pub fn poll_overdue(&mut self, cx: &mut Context<'_>) -> Poll<Status> {
-        let Some(share) = &mut self.0 else { return Poll::Pending };
+        let Some(share) = &mut self.share else { return Poll::Pending };
         let timer = share.timer.get_or_insert_with(|| Box::pin(sleep(CLIENT_TIMEOUT)));
         loop {
             ready!(timer.as_mut().poll(cx));
-            if share.budget.taken.load(Ordering::Relaxed) > share.budget.limit / 2 {
+            if share.budget.total() > share.budget.limit / 2 {
                 return Poll::Ready(Status::unavailable(
                     "oxetcd: the request took too long to arrive while others need its memory: send it again, and at once",
                 ));
             }
             timer.as_mut().reset(Instant::now() + CLIENT_TIMEOUT);
         }
+    }
+}
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.release();
     }
 }
 
@@ -148,6 +331,11 @@ pub struct Charge {
 }
 
 impl Account {
+    /// Creates an empty account for a stream of `owner`.
+    pub fn new(owner: &Owner) -> Account {
+        Account(Arc::new(Mutex::new((0, Claim::new(owner)))))
+    }
+
     /// Adds `bytes` to the account until the returned charge is dropped.
     ///
     /// # Errors
@@ -173,8 +361,8 @@ impl Drop for Charge {
 ///
 /// # Errors
 /// As [`Claim::hold`].
-pub(crate) fn claimed(data: Bytes) -> Result<Bytes, Status> {
-    let mut claim = Claim::default();
+pub(crate) fn claimed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
+    let mut claim = Claim::new(owner);
     claim.hold(data.len())?;
     Ok(if claim.is_exempt() { data } else { guarded(data, claim) })
 }
@@ -195,20 +383,19 @@ pub(crate) fn guarded(data: Bytes, guard: impl Send + 'static) -> Bytes {
     Bytes::from_owner(Guarded { data, _guard: guard })
 }
 
-impl Drop for Share {
-    fn drop(&mut self) {
-        self.budget.taken.fetch_sub(self.bytes, Ordering::Relaxed);
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use tokio::time::timeout;
 
-    fn claim(budget: &'static Budget, bytes: usize) -> Result<Claim, Status> {
-        let mut claim = Claim::default();
+    /// Claims `bytes` for a new connection from the host 10.0.0.`host`.
+    fn claim_from(host: u8, budget: &'static Budget, bytes: usize) -> Result<Claim, Status> {
+        let mut claim = Claim::new(&Owner::new(Some(([10, 0, 0, host], 1).into())));
         claim.resize(budget, bytes).map(|()| claim)
+    }
+
+    fn claim(budget: &'static Budget, bytes: usize) -> Result<Claim, Status> {
+        claim_from(1, budget, bytes)
     }
 
     async fn is_overdue_within(claim: &mut Claim, time: Duration) -> bool {
@@ -216,32 +403,42 @@ mod tests {
     }
 
     #[test]
-    fn nobody_grows_while_others_have_all_the_room() {
-        static BUDGET: Budget = Budget::new(100, 10);
-        let mut first = claim(&BUDGET, 60).unwrap();
-        let mut second = claim(&BUDGET, 500).unwrap();
-        assert_eq!(claim(&BUDGET, 1).err().unwrap().message(), "etcdserver: too many requests");
-        assert!(first.resize(&BUDGET, 61).is_err());
-        first.resize(&BUDGET, 50).unwrap();
-        assert_eq!(BUDGET.taken.load(Ordering::Relaxed), 550);
-        second.hold(EXEMPT).unwrap();
-        first.resize(&BUDGET, 70).unwrap();
-        drop(first);
-        assert_eq!(BUDGET.taken.load(Ordering::Relaxed), 0);
+    fn a_full_budget_refuses_only_owners_above_their_share() {
+        static BUDGET: Budget = Budget::new(1600);
+        let mut greedy = claim(&BUDGET, 1600).unwrap();
+        assert_eq!(greedy.resize(&BUDGET, 1601).unwrap_err().message(), "etcdserver: too many requests");
+        assert!(Claim::new(greedy.owner()).resize(&BUDGET, 1).is_err(), "the claims of an owner add up");
+        let modest = claim(&BUDGET, 100).unwrap();
+        assert!(!greedy.owner.is_evicted());
+        greedy.resize(&BUDGET, 1599).unwrap();
+        drop((greedy, modest));
+        assert_eq!((BUDGET.total(), BUDGET.usage.lock().hosts.len()), (0, 0));
     }
 
     #[test]
-    fn large_claims_leave_the_reserve_to_small_ones() {
-        static BUDGET: Budget = Budget::new(100, 10);
-        let _large = claim(&BUDGET, 90).unwrap();
-        assert!(claim(&BUDGET, 11).is_err());
-        let _small = claim(&BUDGET, 10).unwrap();
-        assert!(claim(&BUDGET, 1).is_err());
+    fn the_reserve_is_bounded_while_an_evicted_owner_still_holds_its_memory() {
+        static BUDGET: Budget = Budget::new(1600);
+        let greedy = claim(&BUDGET, 1600).unwrap();
+        let other = claim(&BUDGET, 200).unwrap();
+        assert!(greedy.owner.is_evicted() && !other.owner.is_evicted());
+        assert!(claim(&BUDGET, 7).is_err());
+        let small: Vec<_> = std::iter::from_fn(|| claim(&BUDGET, 5).ok()).collect();
+        assert_eq!(small.len(), 20);
+    }
+
+    #[test]
+    fn many_small_connections_of_one_host_do_not_displace_another_host() {
+        static BUDGET: Budget = Budget::new(1600);
+        let mut large = claim_from(1, &BUDGET, 500).unwrap();
+        let many: Vec<_> = std::iter::from_fn(|| claim_from(2, &BUDGET, 10).ok()).collect();
+        large.resize(&BUDGET, 650).unwrap();
+        assert!(!large.owner.is_evicted());
+        assert_eq!(many.iter().filter(|claim| claim.owner.is_evicted()).count(), 15);
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_client_is_borne_until_room_is_short() {
-        static BUDGET: Budget = Budget::new(100, 10);
+        static BUDGET: Budget = Budget::new(100);
         let mut slow = claim(&BUDGET, 50).unwrap();
         assert!(!is_overdue_within(&mut slow, CLIENT_TIMEOUT * 100).await);
         let _other = claim(&BUDGET, 1).unwrap();
@@ -251,7 +448,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_whole_request_wins_time_and_a_trickle_does_not() {
-        static BUDGET: Budget = Budget::new(100, 10);
+        static BUDGET: Budget = Budget::new(100);
         let mut claim = claim(&BUDGET, 60).unwrap();
         assert!(!is_overdue_within(&mut claim, CLIENT_TIMEOUT * 2 / 3).await);
         claim.renew();

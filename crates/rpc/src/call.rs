@@ -17,7 +17,7 @@ use crate::footprint::decoded_footprint;
 use crate::messages::{Messages, Unread};
 use crate::methods::{Kind, Method, Work};
 use crate::metrics::{self, calls::Counted};
-use crate::responses::{Turns, Unsent};
+use crate::responses::{self, Unsent};
 use crate::services::status;
 use crate::slow::{self, Remembered};
 use api::wire::DecodeError;
@@ -27,8 +27,13 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 use store::Kind as Kinds;
+use tokio::time::{Sleep, sleep};
 use tonic::{Code, Status};
+
+/// How long a unary response waits for the client to end its side of the stream. grpc-go does not require that end.
+const END_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A call on its way to its response.
 pub(crate) struct Call<M: Member>(State<M>);
@@ -56,7 +61,6 @@ pub(crate) struct Working<M: Member> {
     pub gzip: bool,
     /// `None` once a stream's response has taken it.
     pub end: Option<End>,
-    pub turns: Turns,
     pub counted: Option<Counted>,
     /// For the log, should it take long.
     pub told: Remembered,
@@ -77,8 +81,14 @@ pub(crate) enum Step {
     /// A read whose result was discarded is waiting for its turn, see [`crate::responses`].
     Repeating(Pin<Box<dyn Future<Output = Result<Body, Status>> + Send>>),
     Served(Work),
-    /// Answered, but the client has not ended its side.
-    Ending(Option<Result<Body, Status>>),
+    /// The response is ready, and waits up to [`END_TIMEOUT`] for the client to end its side.
+    Ending(Option<Result<Body, Status>>, Option<Pin<Box<Sleep>>>),
+}
+
+impl Step {
+    fn ending(result: Result<Body, Status>) -> Step {
+        Step::Ending(Some(result), None)
+    }
 }
 
 impl<M: Member> Call<M> {
@@ -199,17 +209,19 @@ impl<M: Member> Working<M> {
                 }
                 Step::Repeating(read) => {
                     self.messages.discard_available(cx);
-                    self.step = Step::Ending(Some(ready!(read.as_mut().poll(cx))));
+                    self.step = Step::ending(ready!(read.as_mut().poll(cx)));
                     continue;
                 }
                 Step::Served(work) => {
                     self.messages.discard_available(cx);
                     let answer = ready!(work.as_mut().poll(cx)).map(Body::message);
-                    self.step = Step::Ending(Some(answer));
+                    self.step = Step::ending(answer);
                     continue;
                 }
-                Step::Ending(answer) => {
-                    ready!(self.messages.poll_end(cx));
+                Step::Ending(answer, timer) => {
+                    if self.messages.poll_end(cx).is_pending() {
+                        ready!(timer.get_or_insert_with(|| Box::pin(sleep(END_TIMEOUT))).as_mut().poll(cx));
+                    }
                     return Poll::Ready(answer.take().expect("a future is not polled after it was ready"));
                 }
             };
@@ -226,7 +238,7 @@ impl<M: Member> Working<M> {
         let services = &self.port.services;
         let caller = match &mut self.step {
             Step::Reading { caller, .. } => std::mem::take(caller),
-            Step::Asked(..) | Step::Repeating(_) | Step::Served(_) | Step::Ending(_) => Caller::default(),
+            Step::Asked(..) | Step::Repeating(_) | Step::Served(_) | Step::Ending(..) => Caller::default(),
         };
         self.messages.hold(message.len() + decoded_footprint(self.method.name, &message) + caller.token_len())?;
         self.told.request(&message);
@@ -238,7 +250,7 @@ impl<M: Member> Working<M> {
                 let request = (asked.decode)(message).map_err(|e| malformed(&e))?;
                 self.asked = kind_of(&request);
                 let reader = matches!(self.asked, Some(Kinds::Range | Kinds::ReadonlyTxn)).then(|| caller.clone());
-                Step::Asked(services.0.call(caller, request), reader)
+                Step::Asked(services.call(caller, request), reader)
             }
             Kind::Served(serve) => {
                 Step::Served(serve(services, caller, message, self.gzip).map_err(|e| malformed(&e))?)
@@ -258,23 +270,24 @@ impl<M: Member> Working<M> {
     fn respond(&self, answer: Result<server::Response, api::Error>, reader: Option<Caller>) -> Step {
         let body = match encode(self.method, answer, self.gzip) {
             Ok(body) if Unsent::counts(body.message_bytes() as usize) => body,
-            small => return Step::Ending(Some(small)),
+            small => return Step::ending(small),
         };
         let bytes = body.message_bytes() as usize;
+        let owner = self.messages.owner().clone();
         let (Some(caller), Kind::Asked(asked)) = (reader, &self.method.kind) else {
-            return Step::Ending(Some(Ok(body.track(Unsent::new(bytes, None)))));
+            return Step::ending(Ok(body.track(Unsent::new(&owner, bytes, None))));
         };
-        if let Some(unsent) = self.turns.try_admit(bytes) {
-            return Step::Ending(Some(Ok(body.track(unsent))));
+        if let Some(unsent) = responses::try_admit(&owner, bytes) {
+            return Step::ending(Ok(body.track(unsent)));
         }
         let (services, method, gzip) = (self.port.services.clone(), self.method, self.gzip);
-        let (turns, message, decode) = (self.turns.clone(), self.told.encoded_request(), asked.decode);
+        let (message, decode) = (self.told.encoded_request(), asked.decode);
         Step::Repeating(Box::pin(async move {
-            let turn = turns.wait().await;
+            let (turn, _exclusive) = responses::wait(&owner, bytes).await;
             let request = decode(message).map_err(|e| malformed(&e))?;
-            let answer = services.0.call(caller, request).await.unwrap_or(Err(api::Error::Stopped));
+            let answer = services.call(caller, request).await.unwrap_or(Err(api::Error::Stopped));
             let body = encode(method, answer, gzip)?;
-            let unsent = Unsent::new(body.message_bytes() as usize, Some(turn));
+            let unsent = Unsent::new(&owner, body.message_bytes() as usize, Some(turn));
             Ok(body.track(unsent))
         }))
     }
@@ -285,7 +298,7 @@ impl<M: Member> Drop for Working<M> {
     fn drop(&mut self) {
         let claim = self.messages.take_claim();
         if !claim.is_exempt()
-            && let Step::Asked(answer, _) = std::mem::replace(&mut self.step, Step::Ending(None))
+            && let Step::Asked(answer, _) = std::mem::replace(&mut self.step, Step::Ending(None, None))
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
             runtime.spawn(async move { drop((answer.await, claim)) });

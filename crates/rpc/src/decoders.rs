@@ -39,7 +39,7 @@ impl Body for Pieces {
 /// As a caller is told. A body that ends within a message is [`tonic::Code::Internal`] here.
 pub fn messages(body: &[u8], piece: usize, limit: usize, gzip: bool) -> Result<Vec<Bytes>, Status> {
     let pieces = body.chunks(piece.max(1)).map(Bytes::copy_from_slice).collect();
-    let mut messages = Messages::new(Pieces(pieces), limit, gzip);
+    let mut messages = Messages::new(Pieces(pieces), &crate::Owner::default(), limit, gzip);
     let mut cx = Context::from_waker(Waker::noop());
     let mut all = Vec::new();
     loop {

@@ -2,7 +2,7 @@
 
 use crate::answers::{Body, Terms, answered, refused};
 use crate::backend::{Caller, Member};
-use crate::budget::Claim;
+use crate::budget::{Claim, Owner};
 use crate::call::{Call, Step, Working};
 use crate::debug;
 use crate::ends::{End, late_status};
@@ -11,7 +11,6 @@ use crate::messages::Messages;
 use crate::methods::{Kind, Method, Service};
 use crate::metrics::calls::{self, Counted};
 use crate::plain::{Offer, Web, plain};
-use crate::responses::Turns;
 use crate::secure::Socket;
 use crate::serve::Limits;
 use crate::services::{Services, status};
@@ -50,8 +49,8 @@ pub(crate) struct Visitor {
     pub remote: Option<Arc<SocketAddr>>,
     /// … and where it came to.
     pub local: Option<SocketAddr>,
-    /// The queue of this connection's large reads.
-    pub turns: Turns,
+    /// Identifies this connection in the memory budgets.
+    pub owner: Owner,
 }
 
 impl Visitor {
@@ -159,7 +158,8 @@ fn admit<M: Member, B>(
         counted.fail(why);
     }
     let (gzip, wants_leader) = (fields.gzip(), fields.wants_leader());
-    let caller = Caller { common_name: fields.common_name(visitor), ..fields.caller() };
+    let span = counted.as_ref().and_then(Counted::span);
+    let caller = Caller { common_name: fields.common_name(visitor), span, ..fields.caller() };
     Ok(Admitted { method, counted, caller, limit: checked?, gzip, wants_leader })
 }
 
@@ -177,15 +177,16 @@ fn begin<M: Member>(
     let end = End::new(limit, stop, leader);
     crate::courtesy::note_call();
     let meter = counted.as_ref().map(Counted::meter);
-    let messages = Messages::new(body, port.limits.max_message(), gzip).counted_by(meter);
+    let messages = Messages::new(body, &visitor.owner, port.limits.max_message(), gzip).counted_by(meter);
     if let Kind::Both(stream) = &method.kind {
-        let body = stream(&port.services, caller, messages, Terms { gzip, end, claim: Claim::default(), counted });
+        let body =
+            stream(&port.services, caller, messages, Terms { gzip, end, claim: Claim::new(&visitor.owner), counted });
         return Call::opened(answered(content_type, gzip, body));
     }
     let step = Step::Reading { caller, first: None };
-    let (port, end, turns) = (port.clone(), Some(end), visitor.turns.clone());
+    let (port, end) = (port.clone(), Some(end));
     let told = Remembered::of(visitor.remote.clone());
-    Call::working(Working { port, method, content_type, gzip, end, turns, counted, told, asked: None, messages, step })
+    Call::working(Working { port, method, content_type, gzip, end, counted, told, asked: None, messages, step })
 }
 
 /// The request's fields that mean something here; of one that comes several times, the first.

@@ -70,7 +70,7 @@ fn ask<M: Member>(
     message: Result<Option<Bytes>, Unread>,
 ) -> Result<Option<Answer>, Status> {
     let request = read(message).inspect_err(|why| count_failure("lease-keepalive", why))?;
-    Ok(request.map(|request| services.0.call(caller.clone(), Request::LeaseKeepAlive(request))))
+    Ok(request.map(|request| services.call(caller.clone(), Request::LeaseKeepAlive(request))))
 }
 
 fn read(message: Result<Option<Bytes>, Unread>) -> Result<Option<pb::LeaseKeepAliveRequest>, Status> {
@@ -85,7 +85,7 @@ async fn read_on<M: Member>(
     mut requests: Messages,
     asked: mpsc::Sender<Result<Queued, Status>>,
 ) {
-    let account = Account::default();
+    let account = Account::new(requests.owner());
     loop {
         // When memory is short, slow down instead of failing, because the client would lose its leases.
         let charge = account.charge(QUEUED_COST).ok();

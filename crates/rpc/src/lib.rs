@@ -49,7 +49,7 @@ mod streams;
 mod watch_ledger;
 
 pub use backend::{Answer, Caller, Member, Pieces, Told, WatchStream};
-pub use budget::{Account, Charge};
+pub use budget::{Account, Charge, Owner};
 pub use debug::profiles;
 pub use dispatch::{bare_token, deadline};
 pub use footprint::watcher_footprint;
@@ -59,4 +59,4 @@ pub use secrets::{command_line, shown};
 pub use secure::{Guard, Security};
 pub use serve::{Connection, Limits, Listener, Places, accept, serve};
 pub use slow::{range_text, txn_text};
-pub use spans::{Origin, Span, Spans};
+pub use spans::{Attribute, Origin, Span, Spans};

@@ -8,7 +8,7 @@
 //! the largest message and a frame. A message counts against the [budget](crate::budget) until the next is asked for, or
 //! its call ends.
 
-use crate::budget::{Claim, SMALL};
+use crate::budget::{Claim, Owner, SMALL};
 use crate::gateway::Requests;
 use crate::metrics::calls::Meter;
 use crate::serve::STREAM_WINDOW;
@@ -51,8 +51,8 @@ enum Held {
 }
 
 impl<B> Messages<B> {
-    pub fn new(body: B, limit: usize, gzip: bool) -> Messages<B> {
-        Messages { body, held: Held::Frame(Bytes::new()), claim: Claim::default(), limit, gzip, meter: None }
+    pub fn new(body: B, owner: &Owner, limit: usize, gzip: bool) -> Messages<B> {
+        Messages { body, held: Held::Frame(Bytes::new()), claim: Claim::new(owner), limit, gzip, meter: None }
     }
 
     /// The same, counted.
@@ -70,7 +70,12 @@ impl<B> Messages<B> {
 
     /// Takes over the claim of the last message.
     pub fn take_claim(&mut self) -> Claim {
-        std::mem::take(&mut self.claim)
+        self.claim.take()
+    }
+
+    /// Returns the connection that the messages arrive on.
+    pub fn owner(&self) -> &Owner {
+        self.claim.owner()
     }
 }
 
@@ -113,13 +118,15 @@ where
         }
     }
 
-    /// Ready when the client has ended its side, or can't be waited for; what it still sends is nobody's.
+    /// Discards input until the client has ended its side of the stream, or the claim is overdue.
     pub fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while !self.body.is_end_stream() {
             match Pin::new(&mut self.body).poll_frame(cx) {
                 Poll::Ready(Some(Ok(_))) => {}
                 Poll::Ready(_) => break,
-                Poll::Pending => return self.claim.poll_overdue(cx).map(drop),
+                Poll::Pending => {
+                    return self.claim.poll_overdue(cx).map(drop);
+                }
             }
         }
         Poll::Ready(())

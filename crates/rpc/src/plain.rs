@@ -140,7 +140,8 @@ pub(crate) async fn plain<M: Member>(
         Source::Http(request.into_body()).spend().await;
         response
     } else {
-        answered(port, path, request).await
+        let anonymous = Visitor { owner: visitor.owner, ..Visitor::default() };
+        answered(port, anonymous, path, request).await
     };
     if let Some(origin) = origin {
         let fields = response.headers_mut();
@@ -152,14 +153,19 @@ pub(crate) async fn plain<M: Member>(
     response
 }
 
-async fn answered<M: Member>(port: Arc<Port<M>>, path: String, request: Request<Incoming>) -> Response<Body> {
+async fn answered<M: Member>(
+    port: Arc<Port<M>>,
+    visitor: Visitor,
+    path: String,
+    request: Request<Incoming>,
+) -> Response<Body> {
     if port.web.gateway && path.starts_with("/v3/") {
         if !gateway::is_upgrade(request.headers()) {
             let (head, body) = request.into_parts();
-            let asked = Asked { method: head.method, path, headers: head.headers };
+            let asked = Asked { method: head.method, path, headers: head.headers, visitor };
             return gateway::serve(port, asked, Source::Http(body)).await;
         }
-        return gateway::upgrade(port, request, path).unwrap_or_else(|code| {
+        return gateway::upgrade(port, request, path, visitor).unwrap_or_else(|code| {
             let mut response = error(code, code.canonical_reason().unwrap_or_default());
             response.headers_mut().insert(SEC_WEBSOCKET_VERSION, HeaderValue::from_static("13"));
             response

@@ -4,7 +4,7 @@
 //!   and the third strike closes the connection. Without open streams, the minimum interval is two hours. DATA and
 //!   HEADERS from the server reset the strikes.
 //! * **Memory accounting.** Open streams, their headers and unfinished header blocks count against
-//!   [`CONNECTIONS`]. A connection that grows while that budget is exhausted is closed.
+//!   [`CONNECTIONS`]. A connection is closed if that budget refuses it, or if any budget evicts it.
 //! * **Graceful shutdown.** h2 sends a first GOAWAY and a ping, and the final GOAWAY when the client acknowledges the
 //!   ping. If an idle client does not, we send the final GOAWAY ourselves, so that it can retry later requests elsewhere.
 //! * **Lingering close.** Closing a socket with unread input resets the connection, which discards responses that are
@@ -14,7 +14,7 @@
 //! Incoming frames also pass through [`Inbound`]. Our own GOAWAY frames are sent when h2 flushes, because h2 flushes
 //! only between frames and always after it has read.
 
-use crate::budget::{CONNECTIONS, Claim};
+use crate::budget::{CONNECTIONS, Claim, Owner};
 use crate::frames::{self, Frame, GoAway, Kind, PREFACE, Scanner};
 use crate::inbound::Inbound;
 use parking_lot::Mutex;
@@ -223,8 +223,7 @@ fn log_error(remote: Option<SocketAddr>, stream: Option<u32>, code: u32, reason:
     // Separate limits keep a flood of resets from hiding why connections are closed.
     static LIMITERS: [Mutex<LogLimiter>; 2] = [const { Mutex::new(LogLimiter::new()) }; 2];
     let Some(suppressed) = LIMITERS[usize::from(stream.is_some())].lock().admit(Instant::now()) else { return };
-    // Go prints the peer of a Unix socket as "@".
-    let remote = remote.map_or_else(|| "@".to_owned(), |address| address.to_string());
+    let remote = remote_text(remote);
     let code = frames::error_name(code);
     match stream {
         Some(id) => tracing::warn!("remote-addr" = remote, "stream-id" = id, code, suppressed, "reset HTTP/2 stream"),
@@ -232,12 +231,42 @@ fn log_error(remote: Option<SocketAddr>, stream: Option<u32>, code: u32, reason:
     }
 }
 
+/// Logs that a memory budget has evicted the connection from `remote`.
+pub(crate) fn log_eviction(remote: Option<SocketAddr>) {
+    static LIMITER: Mutex<LogLimiter> = Mutex::new(LogLimiter::new());
+    let Some(suppressed) = LIMITER.lock().admit(Instant::now()) else { return };
+    let remote = remote_text(remote);
+    tracing::warn!(
+        "remote-addr" = remote,
+        suppressed,
+        "closing client connection that holds memory other clients need"
+    );
+}
+
+/// Formats a client's address as Go does, which prints the peer of a Unix socket as "@".
+fn remote_text(remote: Option<SocketAddr>) -> String {
+    remote.map_or_else(|| "@".to_owned(), |address| address.to_string())
+}
+
 impl<S> Policed<S> {
     /// Wraps `stream`. `min_time` is the minimum interval between the client's pings, and `remote` is for the log.
     pub fn new(stream: S, min_time: Option<Duration>, remote: Option<SocketAddr>) -> Policed<S> {
         let phase = Phase::Preface(0, Box::pin(sleep(SILENCE_MAX)));
-        let (unread, claim) = Default::default();
+        let (unread, claim) = (VecDeque::new(), Claim::new(&Owner::new(remote)));
         Policed { stream, min_time, remote, phase, unread, claim, closing: None, _slot: None }
+    }
+
+    /// Returns the identity of this connection in the memory budgets.
+    pub fn owner(&self) -> Owner {
+        self.claim.owner().clone()
+    }
+
+    /// Fails once the connection has been evicted. It gets no GOAWAY, because its client may not be reading.
+    fn check_evicted(&self, cx: &mut Context<'_>) -> io::Result<()> {
+        match self.claim.owner().poll_evicted(cx) {
+            Poll::Ready(()) => Err(closed_by_server()),
+            Poll::Pending => Ok(()),
+        }
     }
 
     /// Keeps `slot` until the connection is dropped.
@@ -388,6 +417,7 @@ impl Closing {
 impl<S: AsyncRead + Unpin> AsyncRead for Policed<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        this.check_evicted(cx)?;
         let start = buf.filled().len();
         loop {
             if !this.unread.is_empty() {
@@ -442,6 +472,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Policed<S> {
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
+        this.check_evicted(cx)?;
         if let Some(closing) = &mut this.closing {
             closing.check_deadline(cx)?;
             if closing.is_shut_down {
@@ -451,6 +482,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Policed<S> {
         let result = Pin::new(&mut this.stream).poll_write_vectored(cx, bufs);
         this.set_write_blocked(result.is_pending());
         let written = ready!(result)?;
+        this.claim.owner().add_sent(written);
         let mut left = written;
         for buf in bufs {
             let taken = left.min(buf.len());
@@ -466,6 +498,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Policed<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let this = self.get_mut();
+        this.check_evicted(cx)?;
         // Writing only lowers the charge, so this cannot fail for a connection that is not already closing.
         this.update_charge();
         let (is_between_frames, is_drained) = match &mut this.phase {

@@ -1,6 +1,7 @@
 //! Connections whose requests somebody else answers: TLS, limits and the policing of pings are those of a member's doors.
 //! A proxy serves so.
 
+use crate::budget::Owner;
 use crate::footprint::decoded_footprint;
 use crate::messages::{Messages, PREFIX};
 use crate::policed::Policed;
@@ -57,8 +58,9 @@ impl Metered {
     pub fn wrap(request: Request<tonic::body::Body>, limit: usize, is_unary: bool) -> Request<Metered> {
         let gzip = request.headers().get("grpc-encoding").is_some_and(|value| value == "gzip");
         let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
+        let owner = Owner::of(&request);
         request.map(|body| {
-            let messages = Messages::new(body, limit, gzip);
+            let messages = Messages::new(body, &owner, limit, gzip);
             Metered(Arc::new(Mutex::new(MeteredState {
                 messages,
                 method,
@@ -145,7 +147,9 @@ impl<R: Relay> Server<R> {
         let (stream, cork) = tls::cork(stream);
         let stream = Policed::new(stream, Some(self.limits.client_pings()), remote).holding(slot);
         let relay = self.relay;
-        let service = service_fn(move |request| {
+        let owner = stream.owner();
+        let service = service_fn(move |mut request: Request<Incoming>| {
+            request.extensions_mut().insert(owner.clone());
             let answer = relay.answer(request, is_encrypted);
             async move { Ok::<_, Infallible>(answer.await) }
         });

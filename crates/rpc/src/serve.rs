@@ -263,7 +263,11 @@ where
     let port = Port { services: Services(member), limits, web, stop };
     let (stream, cork) = tls::cork(stream);
     let stream = Policed::new(stream, Some(limits.client_pings()), None);
-    let door = Door { port: Arc::new(port), offer: Offer::All, visitor: Visitor::default() };
+    let door = Door {
+        port: Arc::new(port),
+        offer: Offer::All,
+        visitor: Visitor { owner: stream.owner(), ..Visitor::default() },
+    };
     let builder = builder(&limits);
     let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), door);
     cork.around(connection.into_owned()).await.map_err(|e| e.to_string())
@@ -348,7 +352,7 @@ impl<M: Member> Server<M> {
         let (stream, cork) = tls::cork(stream);
         let stream = Policed::new(stream, min_time, visitor.remote.as_deref().copied()).holding(slot);
         let builder = self.builders.of(offer, visitor.is_encrypted);
-        let service = Door { port: self.port, offer, visitor };
+        let service = Door { port: self.port, offer, visitor: Visitor { owner: stream.owner(), ..visitor } };
         let io = TokioIo::new(stream);
         // hyper-util ignores `http1_only` and `http2_only` when upgrades are enabled. Only the gateway needs upgrades.
         let outcome = match offer {

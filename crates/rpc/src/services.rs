@@ -1,8 +1,10 @@
 //! What the services have in common, and those of the member's that are streams.
 
 use crate::answers::{Body, Streamed, Terms};
-use crate::backend::{Caller, Member};
+use crate::backend::{Answer, Caller, Member};
+use crate::budget::Account;
 use crate::messages::Messages;
+use crate::spans::{self, WatchSpans};
 use crate::streams::{Watching, forward};
 use api::pb::etcdserverpb as pb;
 use futures_util::TryStreamExt as _;
@@ -32,8 +34,16 @@ pub(crate) fn unexpected(answer: &Response) -> Status {
 }
 
 impl<M: Member> Services<M> {
+    /// Sends a request to the member, within a child span if the call is sampled.
+    pub fn call(&self, mut caller: Caller, request: Request) -> Answer {
+        match caller.span.take().and_then(|parent| spans::request_span(&*parent, &request)) {
+            Some(span) => spans::end_on_response(span, self.0.call(caller, request)),
+            None => self.0.call(caller, request),
+        }
+    }
+
     pub async fn ask(&self, caller: Caller, request: Request) -> Result<Response, api::Error> {
-        match self.0.call(caller, request).await.unwrap_or(Err(api::Error::Stopped))? {
+        match self.call(caller, request).await.unwrap_or(Err(api::Error::Stopped))? {
             Response::LargeRange(mut encoded) => {
                 let range = pb::RangeResponse::decode(encoded.take(usize::MAX).as_slice());
                 range.map(Response::Range).map_err(|e| api::Error::Other(e.to_string().into()))
@@ -43,7 +53,15 @@ impl<M: Member> Services<M> {
     }
 
     pub fn range_stream(&self, caller: Caller, request: pb::RangeRequest, terms: Terms) -> Body {
-        Streamed::body(self.0.range_stream(caller, request).map_err(|e| status(&e)), terms)
+        let span = caller.span.as_deref().map(|parent| spans::range_span(parent, "range_streaming", &request));
+        // The closure owns the span, which therefore ends with the stream.
+        let failed = move |e: api::Error| {
+            if let Some(span) = &span {
+                span.record_error(e.message());
+            }
+            status(&e)
+        };
+        Streamed::body(self.0.range_stream(caller, request).map_err(failed), terms)
     }
 
     pub fn snapshot(&self, caller: Caller, _: pb::SnapshotRequest, terms: Terms) -> Body {
@@ -51,11 +69,13 @@ impl<M: Member> Services<M> {
     }
 
     pub fn watch(&self, caller: Caller, requests: Messages, terms: Terms) -> Body {
+        let spans = caller.span.clone().map(|parent| WatchSpans::new(parent, Account::new(requests.owner())));
         let stream = self.0.watch(caller);
         let (failed, failure) = oneshot::channel();
-        let watching = Watching::new(stream.responses, stream.taken, failure);
+        let ledger = crate::watch_ledger::WatchLedger::new(requests.owner());
+        let watching = Watching::new(stream.responses, stream.taken, failure, ledger.clone());
         // A task of its own: requests are taken also while the client does not read the responses.
-        tokio::spawn(forward(requests, stream.requests, failed, watching.ledger()));
-        Streamed::appending(watching, crate::streams::Responses::append, |_| false, terms)
+        tokio::spawn(forward(requests, stream.requests, failed, ledger, spans.clone()));
+        Streamed::appending(watching.traced(spans), crate::streams::Responses::append, |_| false, terms)
     }
 }

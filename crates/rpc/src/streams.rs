@@ -5,6 +5,7 @@ use crate::backend::Told;
 use crate::courtesy::PIECE;
 use crate::messages::{Messages, PREFIX, Unread};
 use crate::services::status;
+use crate::spans::WatchSpans;
 use crate::watch_ledger::WatchLedger;
 use api::pb::etcdserverpb as pb;
 use api::wire::DecodeError;
@@ -27,6 +28,7 @@ pub(crate) struct Watching {
     /// Why the client's side ended; a sender that is gone is a client that only half-closed.
     failed: Option<oneshot::Receiver<Status>>,
     ledger: WatchLedger,
+    spans: Option<WatchSpans>,
     ended: bool,
 }
 
@@ -120,13 +122,18 @@ fn field(room: &mut [u8], encode: impl FnOnce(&mut &mut [u8])) -> &[u8] {
 }
 
 impl Watching {
-    pub fn new(told: mpsc::Receiver<Told>, taken: Arc<AtomicUsize>, failed: oneshot::Receiver<Status>) -> Watching {
-        Watching { told, taken, burst: None, failed: Some(failed), ledger: WatchLedger::default(), ended: false }
+    pub fn new(
+        told: mpsc::Receiver<Told>,
+        taken: Arc<AtomicUsize>,
+        failed: oneshot::Receiver<Status>,
+        ledger: WatchLedger,
+    ) -> Watching {
+        Watching { told, taken, burst: None, failed: Some(failed), ledger, spans: None, ended: false }
     }
 
-    /// Returns the ledger to pass to [`forward`].
-    pub fn ledger(&self) -> WatchLedger {
-        self.ledger.clone()
+    /// Reports responses to `spans`, which must also be passed to [`forward`].
+    pub fn traced(self, spans: Option<WatchSpans>) -> Watching {
+        Watching { spans, ..self }
     }
 
     /// The next of a burst that has begun, as many as go out together.
@@ -167,6 +174,9 @@ impl Stream for Watching {
             match told {
                 Some(Told::Response(response)) => {
                     this.ledger.on_response(&response);
+                    if let Some(spans) = &this.spans {
+                        spans.on_response(&response);
+                    }
                     break (Responses::One(response), 1);
                 }
                 Some(Told::Burst(burst)) => this.burst = Some(Parts { burst, told: 0 }),
@@ -195,6 +205,7 @@ pub(crate) async fn forward(
     requests: mpsc::Sender<pb::WatchRequest>,
     failed: oneshot::Sender<Status>,
     ledger: WatchLedger,
+    spans: Option<WatchSpans>,
 ) {
     let why = loop {
         let message = tokio::select! {
@@ -215,6 +226,9 @@ pub(crate) async fn forward(
         };
         if let Err(why) = ledger.on_request(&request) {
             break why;
+        }
+        if let Some(spans) = &spans {
+            spans.on_request(&request);
         }
         tokio::select! {
             biased;
@@ -257,7 +271,7 @@ mod tests {
     async fn a_watch_stream_ends_with_what_was_wrong_with_a_request_but_not_by_half_closing() {
         let (responses, incoming) = mpsc::channel(8);
         let (failed, failure) = oneshot::channel();
-        let mut watching = Watching::new(incoming, Arc::default(), failure);
+        let mut watching = Watching::new(incoming, Arc::default(), failure, WatchLedger::default());
         failed.send(Status::internal("bad")).unwrap();
         assert_eq!(watching.next().await.unwrap().err().unwrap().message(), "bad");
         assert!(watching.next().await.is_none());
@@ -265,7 +279,7 @@ mod tests {
 
         let (responses, incoming) = mpsc::channel(8);
         let (failed, failure) = oneshot::channel();
-        let mut watching = Watching::new(incoming, Arc::default(), failure);
+        let mut watching = Watching::new(incoming, Arc::default(), failure, WatchLedger::default());
         drop(failed);
         responses.send(Told::Response(pb::WatchResponse::default())).await.unwrap();
         assert!(watching.next().await.unwrap().is_ok());
@@ -317,7 +331,7 @@ mod tests {
             let (told, incoming) = mpsc::channel(8);
             let (_failed, failure) = oneshot::channel();
             let taken = Arc::<AtomicUsize>::default();
-            let mut watching = Watching::new(incoming, taken.clone(), failure);
+            let mut watching = Watching::new(incoming, taken.clone(), failure, WatchLedger::default());
             told.send(Told::Burst(burst.clone())).await.unwrap();
             let (mut ours, mut theirs) = (Vec::new(), Vec::new());
             for turn in 1..=turns {

@@ -1,6 +1,6 @@
 //! Memory accounting for one Watch stream: its watchers, and the responses that its client has not read.
 
-use crate::budget::{Account, Charge};
+use crate::budget::{Account, Charge, Owner};
 use crate::footprint::watcher_footprint;
 use api::pb::etcdserverpb as pb;
 use parking_lot::Mutex;
@@ -30,6 +30,10 @@ struct Charges {
 }
 
 impl WatchLedger {
+    pub fn new(owner: &Owner) -> WatchLedger {
+        WatchLedger(Arc::new(Mutex::new(Charges { account: Account::new(owner), ..Charges::default() })))
+    }
+
     /// Charges for a request that is about to be forwarded to the member.
     ///
     /// # Errors

@@ -100,6 +100,44 @@ async fn watchers_count_against_a_budget() {
     assert_serves(&server, "large watchers").await;
 }
 
+#[tokio::test]
+async fn a_connection_that_fills_the_watcher_budget_does_not_lock_out_others() {
+    let folder = TempDir::new("fair-watchers");
+    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let create = gzip(&ask::create(ask::watch(&"k".repeat(500_000), "")).encode_to_vec());
+    let is_created = |connection: &mut RawConnection, n: u32| {
+        let stream = 2 * n + 1;
+        connection.send(&[call(stream, ask::WATCH, &[GZIP]), message_frames(stream, true, &create, false)].concat());
+        !connection.until(|frame| frame.stream == stream && (frame.kind == DATA || frame.ends_stream())).ends_stream()
+    };
+    let [mut greedy, mut other] = [(); 2].map(|()| RawConnection::open(&server.client_address()));
+    let fitted = (0..4000).find(|n| !is_created(&mut greedy, *n)).expect("the budget is limited");
+    // A tenth of the budget fits into the reserve, and makes the server evict the greedy connection.
+    assert!((0..fitted / 10).all(|n| is_created(&mut other, n)));
+    while greedy.receive().is_some() {}
+    assert_serves(&server, "an eviction").await;
+    assert!(server.log().contains("holds memory other clients need"), "{}", server.log());
+}
+
+#[tokio::test]
+async fn unread_responses_on_many_connections_take_bounded_memory() {
+    let folder = TempDir::new("unread-connections");
+    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let wire = Wire::connect(&server.client_url()).await;
+    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", &"v".repeat(1 << 20))).await.expect("a put");
+    let get = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(ask::get("k"))) };
+    let txn = ask::txn(vec![], vec![get; 64], vec![]).encode_to_vec();
+    let stalled = |_| {
+        let mut connection = RawConnection::open(&server.client_address());
+        connection.send(&[stream_window(0), call(1, ask::TXN, &[]), message_frames(1, false, &txn, true)].concat());
+        assert!(!connection.until(|frame| frame.kind == HEADERS).ends_stream(), "no read is refused");
+        connection
+    };
+    let _connections: Vec<_> = (0..40).map(stalled).collect();
+    let peak_mib = server.memory_peak_kib() >> 10;
+    assert!(peak_mib < 2 * BUDGET_MIB as u64, "2560 MiB of responses made the member grow to {peak_mib} MiB");
+}
+
 /// Each stream repeats a 4,000-byte field of the dynamic table 1,000 times.
 #[tokio::test]
 async fn a_connection_whose_open_streams_exhaust_the_budget_is_closed() {

@@ -5,29 +5,39 @@
 //! call ends ─► queue of 2048, past which spans are lost ─► a thread of the SDK's, every 5 s or 512 spans ─► collector
 //! ```
 //!
-//! Spans carry no key, no value and nobody's credentials.
+//! Spans contain keys, but no values or credentials.
 
 use crate::config::Config;
+use hyper_util::rt::TokioIo;
 use opentelemetry::propagation::{Extractor, TextMapPropagator as _};
-use opentelemetry::trace::{Span as _, SpanBuilder, SpanKind, Status, Tracer as _, TracerProvider as _};
+use opentelemetry::trace::{
+    Span as _, SpanBuilder, SpanKind, Status, TraceContextExt as _, Tracer as _, TracerProvider as _,
+};
 use opentelemetry::{Context, KeyValue};
-use opentelemetry_otlp::{SpanExporter, WithExportConfig as _};
+use opentelemetry_otlp::{self as otlp, SpanExporter, WithTonicConfig as _};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{self as sdk, Sampler, SdkTracer, SdkTracerProvider, SpanData};
-use rpc::{Origin, Span, Spans};
+use rpc::{Attribute, Origin, Span, Spans};
 use server::Fatal;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Poll;
 use std::thread::JoinHandle;
 use std::time::Duration;
+use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tonic::Code;
+use tonic::codegen::{BoxFuture, Service};
+use tonic::transport::Endpoint;
 use tracing::{debug, info, warn};
 
 /// Of how many spans the rate says how many are collected.
 const MILLION: f64 = 1_000_000.0;
+/// Maximum characters of a status message in a span, because a message may quote a request header of any size.
+const MESSAGE_MAX: usize = 1024;
 /// How long a stop waits for the collector to take the last spans.
 const LAST: Duration = Duration::from_secs(2);
 
@@ -55,7 +65,9 @@ impl Collector {
         let runtime = runtime.map_err(|e| failed(e.to_string()))?;
         let exporter = {
             let _entered = runtime.enter();
-            SpanExporter::builder().with_tonic().with_endpoint(format!("http://{address}")).build()
+            let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|e| failed(e.to_string()))?;
+            let endpoint = endpoint.timeout(export_timeout()).connect_timeout(export_timeout());
+            SpanExporter::builder().with_tonic().with_channel(endpoint.connect_with_connector_lazy(Dialer)).build()
         };
         let exporter = Telling { inner: exporter.map_err(|e| failed(e.to_string()))?, failing: AtomicBool::new(false) };
         let (end, ended) = oneshot::channel::<()>();
@@ -75,7 +87,8 @@ impl Collector {
             "distributed tracing enabled"
         );
         info!("distributed tracing setup enabled");
-        let tracer = Arc::new(Recorder { tracer, propagator: TraceContextPropagator::new() });
+        let child_tracer = Arc::new(provider.tracer("go.etcd.io/etcd"));
+        let tracer = Arc::new(Recorder { tracer, child_tracer, propagator: TraceContextPropagator::new() });
         Ok(Some(Collector { provider, tracer, end: Some(end), thread: Some(thread) }))
     }
 
@@ -94,6 +107,35 @@ impl Drop for Collector {
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
             warn!("the thread of the collector's connection panicked");
         }
+    }
+}
+
+/// Returns the timeout of an export. The exporter applies these variables only to channels that it creates itself.
+fn export_timeout() -> Duration {
+    let variables = [otlp::OTEL_EXPORTER_OTLP_TRACES_TIMEOUT, otlp::OTEL_EXPORTER_OTLP_TIMEOUT];
+    let millis = variables.iter().find_map(|name| std::env::var(name).ok()?.parse().ok());
+    millis.map_or(otlp::OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Duration::from_millis)
+}
+
+/// Connects to the collector as grpc-go does: through `HTTPS_PROXY` if that applies, and to port 443 by default.
+struct Dialer;
+
+impl Service<http::Uri> for Dialer {
+    type Response = TokioIo<TcpStream>;
+    type Error = io::Error;
+    type Future = BoxFuture<Self::Response, io::Error>;
+
+    fn poll_ready(&mut self, _: &mut std::task::Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: http::Uri) -> Self::Future {
+        let authority = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(443));
+        Box::pin(async move {
+            let stream = client::connect_tcp(&authority).await?;
+            stream.set_nodelay(true)?;
+            Ok(TokioIo::new(stream))
+        })
     }
 }
 
@@ -116,11 +158,13 @@ fn resource(config: &Config) -> Resource {
 #[derive(Debug)]
 struct Recorder {
     tracer: SdkTracer,
+    /// Has Go etcd's instrumentation scope, which queries may select by.
+    child_tracer: Arc<SdkTracer>,
     propagator: TraceContextPropagator,
 }
 
 impl Spans for Recorder {
-    fn begin(&self, service: &'static str, method: &'static str, origin: &Origin<'_>) -> Option<Box<dyn Span>> {
+    fn begin(&self, service: &'static str, method: &'static str, origin: &Origin<'_>) -> Option<Arc<dyn Span>> {
         let parent = self.propagator.extract_with_context(&Context::new(), &Headers(origin));
         let name = format!("{service}/{method}");
         let server = origin.server.map(|server| {
@@ -132,7 +176,7 @@ impl Spans for Recorder {
             .with_kind(SpanKind::Server)
             .with_attributes(call.into_iter().chain(server.into_iter().flatten()));
         let span = self.tracer.build_with_context(builder, &parent);
-        span.is_recording().then(|| Box::new(Going(span)) as Box<dyn Span>)
+        span.is_recording().then(|| Arc::new(OpenSpan::new(span, &self.child_tracer)) as Arc<dyn Span>)
     }
 }
 
@@ -153,13 +197,39 @@ impl Extractor for Headers<'_> {
     }
 }
 
-/// A span whose call goes on.
+/// A span of the SDK that can be shared between tasks.
 #[derive(Debug)]
-struct Going(sdk::Span);
+struct OpenSpan {
+    context: Context,
+    child_tracer: Arc<SdkTracer>,
+}
 
-impl Span for Going {
-    fn end(mut self: Box<Self>, code: Code) {
-        self.0.set_attribute(KeyValue::new("rpc.response.status_code", name(code)));
+impl OpenSpan {
+    fn new(span: sdk::Span, child_tracer: &Arc<SdkTracer>) -> OpenSpan {
+        OpenSpan { context: Context::new().with_span(span), child_tracer: child_tracer.clone() }
+    }
+}
+
+impl Span for OpenSpan {
+    fn child(&self, name: &'static str) -> Box<dyn Span> {
+        Box::new(OpenSpan::new(self.child_tracer.start_with_context(name, &self.context), &self.child_tracer))
+    }
+
+    fn set(&self, name: &'static str, value: Attribute) {
+        self.context.span().set_attribute(match value {
+            Attribute::Text(value) => KeyValue::new(name, value),
+            Attribute::Int(value) => KeyValue::new(name, value),
+            Attribute::Bool(value) => KeyValue::new(name, value),
+        });
+    }
+
+    fn record_error(&self, message: &str) {
+        self.context.span().add_event("exception", vec![KeyValue::new("exception.message", message.to_owned())]);
+    }
+
+    fn end(&self, code: Code, message: &str) {
+        let span = self.context.span();
+        span.set_attribute(KeyValue::new("rpc.response.status_code", name(code)));
         // Whose fault it is: the others are the client's.
         if matches!(
             code,
@@ -170,9 +240,9 @@ impl Span for Going {
                 | Code::Unavailable
                 | Code::DataLoss
         ) {
-            self.0.set_status(Status::error(""));
+            span.set_status(Status::error(format!("{message:.MESSAGE_MAX$}")));
         }
-        self.0.end();
+        span.end();
     }
 }
 

@@ -157,7 +157,8 @@ impl Services {
     async fn watch(&self, asked: Asked, request: Request<Body>) -> Response<Body> {
         let watches = self.watches.clone();
         let terms = watch::Terms { token: asked.token, leader_required: asked.leader_required };
-        streaming(request, move |requests| watch::serve(&watches, terms, requests)).await
+        let account = rpc::Account::new(&rpc::Owner::of(&request));
+        streaming(request, move |requests| watch::serve(&watches, terms, account, requests)).await
     }
 
     async fn keep_alive(&self, asked: Asked, request: Request<Body>) -> Response<Body> {

@@ -276,6 +276,13 @@ async fn many_calls_whose_end_comes_late_are_answered() {
 }
 
 #[tokio::test]
+async fn a_unary_call_is_served_even_if_the_client_never_ends_its_side() {
+    let server = Server::start().await;
+    let (response, _open) = server.send(RANGE, &[], &key(2), true).await;
+    assert_eq!(seen(response).await.code, "0");
+}
+
+#[tokio::test]
 async fn requests_that_cannot_be_read_are_refused_in_grpc_gos_words() {
     let server = Server::start().await;
     let told = |code: &str, text: &str| (code.to_owned(), text.to_owned());

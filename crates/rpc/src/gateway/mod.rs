@@ -37,9 +37,6 @@ use tonic::{Code, Status};
 pub(crate) use values::Scanner;
 use values::Values;
 
-/// A request's JSON may have so many times the bytes that its message may: base64 takes a third more, names and spaces
-/// the rest. What is read of it takes several times that in memory, for as long as it takes to read.
-const JSON_TIMES: usize = 2;
 /// Requests of a stream that are read ahead.
 const AHEAD: usize = 1;
 /// Messages' own prefix for headers that become metadata.
@@ -51,6 +48,8 @@ pub(crate) struct Asked {
     /// Its path, decoded.
     pub path: String,
     pub headers: HeaderMap,
+    /// The connection, without its TLS identity: a client certificate does not authenticate a gateway request.
+    pub visitor: Visitor,
 }
 
 /// Answers a request.
@@ -83,8 +82,8 @@ pub(crate) async fn serve<M: Member>(port: Arc<Port<M>>, asked: Asked, mut sourc
             return refused(&why);
         }
     };
-    let limit = port.limits.max_message().saturating_mul(JSON_TIMES);
-    let mut values = Values::new(source, limit);
+    let limit = memory_limit(port.limits.max_message());
+    let mut values = Values::new(&asked.visitor.owner, source, limit);
     let requests = match &method.kind {
         Kind::Both(_) => {
             let (out, requests) = mpsc::channel(AHEAD);
@@ -96,7 +95,7 @@ pub(crate) async fn serve<M: Member>(port: Arc<Port<M>>, asked: Asked, mut sourc
             Err(why) => return refused(&why),
         },
     };
-    let call = dispatch::grpc(&port, &Visitor::default(), head, |()| requests);
+    let call = dispatch::grpc(&port, &asked.visitor, head, |()| requests);
     let response = match call.await {
         Ok(response) => response,
         Err(never) => match never {},
@@ -105,6 +104,13 @@ pub(crate) async fn serve<M: Member>(port: Arc<Port<M>>, asked: Asked, mut sourc
         true => answer::stream(output, response).await,
         false => answer::unary(output, response).await,
     }
+}
+
+/// Returns the bytes of memory that converting one request may take. The request budget does not bound this, because it
+/// never refuses a single claim for its size.
+fn memory_limit(max_message: usize) -> usize {
+    // A message grows eightfold if every base64 digit is a `\u` escape, and conversion takes three times the JSON.
+    max_message.saturating_mul(32).max(512 << 20)
 }
 
 /// What `X-HTTP-Method-Override` makes of a form's POST (grpc-gateway honours it for nothing else).
@@ -144,7 +150,7 @@ async fn pass_on(mut values: Values, kind: MessageDescriptor, out: mpsc::Sender<
             Err(why) => return drop(out.send(Err(why)).await),
         };
         let Ok(message) = decoded(kind.clone(), value).await else { return };
-        if out.send(claimed(message)).await.is_err() {
+        if out.send(claimed(values.owner(), message)).await.is_err() {
             return;
         }
     }

@@ -4,7 +4,7 @@
 //! Only where a value ends is found out here; whether it is one is for its parser to say.
 
 use super::source::Source;
-use crate::budget::Claim;
+use crate::budget::{Claim, Owner};
 use crate::footprint::json_footprint;
 use bytes::{Bytes, BytesMut};
 use tonic::Status;
@@ -15,21 +15,29 @@ pub(crate) struct Values {
     held: BytesMut,
     claim: Claim,
     scanner: Scanner,
-    /// Bytes that a value may have.
+    /// Bytes of memory needed to convert the scanned part of the current value.
+    footprint: usize,
+    /// Maximum of `footprint`.
     limit: usize,
     ended: bool,
 }
 
 impl Values {
-    pub fn new(source: Source, limit: usize) -> Values {
+    pub fn new(owner: &Owner, source: Source, limit: usize) -> Values {
         Values {
             source,
             held: BytesMut::new(),
-            claim: Claim::default(),
+            claim: Claim::new(owner),
             scanner: Scanner::default(),
+            footprint: 0,
             limit,
             ended: false,
         }
+    }
+
+    /// Returns the connection that the values arrive on.
+    pub fn owner(&self) -> &Owner {
+        self.claim.owner()
     }
 
     /// The next value, perhaps cut short by the end of the body; `None` at the end.
@@ -40,14 +48,18 @@ impl Values {
         self.claim.renew();
         loop {
             self.claim.hold(self.held.len())?;
-            if let Some(end) = self.scanner.scan(&self.held) {
+            let start = self.scanner.at;
+            let end = self.scanner.scan(&self.held);
+            self.footprint += json_footprint(&self.held[start..self.scanner.at]);
+            if self.footprint > self.limit {
+                let limit = self.limit;
+                let text =
+                    format!("oxetcd: the JSON of this request needs more than {limit} bytes of memory; split it");
+                return Err(Status::resource_exhausted(text));
+            }
+            if let Some(end) = end {
                 self.scanner = Scanner::default();
                 return self.take(end).map(Some);
-            }
-            if self.held.len() > self.limit {
-                let limit = self.limit;
-                let text = format!("oxetcd: the JSON of a request may have {limit} bytes: see --max-request-bytes");
-                return Err(Status::resource_exhausted(text));
             }
             if self.ended {
                 let rest = self.take(self.held.len())?;
@@ -69,13 +81,13 @@ impl Values {
     /// Frees the buffer when no more values are wanted, and returns the claim of the last value. The body is left unread.
     pub fn release(&mut self) -> Claim {
         self.held = BytesMut::new();
-        std::mem::take(&mut self.claim)
+        self.claim.take()
     }
 
     /// Takes the first `n` bytes and claims the memory needed to convert them. A short remainder is copied, because it would
     /// keep the whole buffer alive.
     fn take(&mut self, n: usize) -> Result<Bytes, Status> {
-        self.claim.hold(json_footprint(&self.held[..n]) + (self.held.len() - n))?;
+        self.claim.hold(std::mem::take(&mut self.footprint) + (self.held.len() - n))?;
         let value = self.held.split_to(n).freeze();
         if self.held.len() < n {
             self.held = BytesMut::from(&self.held[..]);
@@ -162,7 +174,8 @@ mod tests {
     use super::*;
 
     async fn all(body: &[u8], piece: usize, limit: usize) -> Result<Vec<String>, Status> {
-        let mut values = Values::new(Source::pieces(body.chunks(piece).map(Bytes::copy_from_slice)), limit);
+        let mut values =
+            Values::new(&Owner::default(), Source::pieces(body.chunks(piece).map(Bytes::copy_from_slice)), limit);
         let mut all = Vec::new();
         while let Some(value) = values.next().await? {
             all.push(String::from_utf8_lossy(value.trim_ascii()).into_owned());
@@ -176,17 +189,17 @@ mod tests {
         let expected =
             [r#"{"a":"}\"]{"}"#, "{}", r#"[1,{"b":[]}]"#, r#""x\\""#, "12", "null", r#"{"c":1}"#, r#"{"cut":"#];
         for piece in 1..=body.len() {
-            assert_eq!(all(body, piece, 1000).await.unwrap(), expected, "pieces of {piece}");
+            assert_eq!(all(body, piece, 10_000).await.unwrap(), expected, "pieces of {piece}");
         }
         assert_eq!(all(b" \r\n\t ", 1, 1000).await.unwrap(), [""; 0]);
-        assert_eq!(all(b"},{", 3, 1000).await.unwrap(), ["}", ",", "{"]);
+        assert_eq!(all(b"},{", 3, 10_000).await.unwrap(), ["}", ",", "{"]);
     }
 
     #[tokio::test]
     async fn a_value_is_not_gathered_without_end() {
         for byte in [b'[', b' '] {
             let why = all(&[byte; 5000], 100, 1000).await.unwrap_err();
-            assert!(why.message().starts_with("oxetcd: the JSON of a request may have 1000 bytes"), "{why}");
+            assert!(why.message().contains("needs more than 1000 bytes of memory"), "{why}");
         }
     }
 }

@@ -5,7 +5,7 @@ use super::{Asked, Source};
 use crate::answers::Body;
 use crate::backend::Member;
 use crate::budget::{CONNECTIONS, Claim, claimed};
-use crate::dispatch::Port;
+use crate::dispatch::{Port, Visitor};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures_util::SinkExt as _;
@@ -33,6 +33,10 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 /// Texts of the client that are read ahead of the call.
 const AHEAD: usize = 4;
+
+/// Maximum size of a websocket message, as a multiple of the largest gRPC message. Escaped base64 needs 8. There has to
+/// be a limit because tungstenite allocates a frame's announced length before its payload arrives.
+const MESSAGE_FACTOR: usize = 16;
 
 /// Bytes that precede the payload of a client's control frame (RFC 6455, section 5.2).
 const CONTROL_HEADER: usize = 6;
@@ -89,6 +93,7 @@ pub(crate) fn upgrade<M: Member>(
     port: Arc<Port<M>>,
     mut request: Request<Incoming>,
     path: String,
+    visitor: Visitor,
 ) -> Result<Response<Body>, StatusCode> {
     let headers = request.headers();
     if request.method() != Method::GET {
@@ -101,13 +106,18 @@ pub(crate) fn upgrade<M: Member>(
     let Some(key) = key else { return Err(StatusCode::BAD_REQUEST) };
     let accept = STANDARD.encode(Sha1::new().chain_update(key).chain_update(GUID).finalize());
     let bearer = has_word(headers, &SEC_WEBSOCKET_PROTOCOL, "bearer");
-    let asked = Asked { method: Method::POST, path, headers: credentials(headers) };
+    let asked = Asked { method: Method::POST, path, headers: credentials(headers), visitor };
     let connection = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         let Ok(connection) = connection.await else { return };
-        let limit = port.limits.max_message().saturating_mul(super::JSON_TIMES);
+        let limit = port.limits.max_message().saturating_mul(MESSAGE_FACTOR);
         let settings = WebSocketConfig::default().max_message_size(Some(limit)).max_frame_size(Some(limit));
-        let stream = Buffered { stream: TokioIo::new(connection), unparsed: 0, peak: 0, claim: Claim::default() };
+        let stream = Buffered {
+            stream: TokioIo::new(connection),
+            unparsed: 0,
+            peak: 0,
+            claim: Claim::new(&asked.visitor.owner),
+        };
         let socket = WebSocketStream::from_raw_socket(stream, Role::Server, Some(settings)).await;
         talk(port, asked, socket).await;
     });
@@ -149,6 +159,7 @@ where
 {
     let (texts, source) = mpsc::channel(AHEAD);
     let mut texts = Some(texts);
+    let owner = asked.visitor.owner.clone();
     let mut stop = port.stop.clone();
     let (lines, mut answer) = mpsc::channel(AHEAD);
     let call =
@@ -169,7 +180,7 @@ where
             said = hear(room, &mut socket) => match said {
                 Said::Text(mut text) => {
                     text.push(b'\n');
-                    let Ok(text) = claimed(text.into()) else { break };
+                    let Ok(text) = claimed(&owner, text.into()) else { break };
                     // There is room: it was waited for, and nobody else sends.
                     if let Some(texts) = &texts { drop(texts.try_send(text)) }
                 }

@@ -21,7 +21,12 @@ impl Body for Pieces {
 }
 
 pub(crate) fn pieces(frames: &[&[u8]], gzip: bool) -> Messages<Pieces> {
-    Messages::new(Pieces(frames.iter().map(|frame| Bytes::copy_from_slice(frame)).collect()), LIMIT, gzip)
+    Messages::new(
+        Pieces(frames.iter().map(|frame| Bytes::copy_from_slice(frame)).collect()),
+        &Owner::default(),
+        LIMIT,
+        gzip,
+    )
 }
 
 /// All messages, and how they ended.
@@ -62,7 +67,7 @@ fn messages_are_found_however_the_bytes_are_cut() {
 #[test]
 fn a_message_of_one_frame_is_not_copied() {
     let frame = Bytes::from_static(b"\0\0\0\0\x03one\0\0\0\0\x03two");
-    let mut messages = Messages::new(Pieces([frame.clone()].into()), LIMIT, false);
+    let mut messages = Messages::new(Pieces([frame.clone()].into()), &Owner::default(), LIMIT, false);
     for at in [5, 13] {
         match messages.poll_message(&mut Context::from_waker(std::task::Waker::noop())) {
             Poll::Ready(Ok(Some(message))) => assert_eq!(message.as_ptr(), frame[at..].as_ptr()),
@@ -113,7 +118,8 @@ fn packed(count: usize) -> Vec<u8> {
 #[test]
 fn compressed_messages_are_made_plain_within_the_limit() {
     let read = |bytes: &[u8], limit| {
-        let mut messages = Messages::new(Pieces([Bytes::copy_from_slice(bytes)].into()), limit, true);
+        let mut messages =
+            Messages::new(Pieces([Bytes::copy_from_slice(bytes)].into()), &Owner::default(), limit, true);
         match messages.poll_message(&mut Context::from_waker(std::task::Waker::noop())) {
             Poll::Ready(Ok(message)) => Ok(message.unwrap()),
             Poll::Ready(Err(Unread::Refused(why))) => Err((why.code(), why.message().to_owned())),

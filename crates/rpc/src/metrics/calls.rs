@@ -9,6 +9,7 @@ use crate::debug::requests::Active;
 use crate::spans::{Origin, Span, Spans};
 use prometheus::proto::MetricType;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -157,17 +158,17 @@ pub(crate) struct Counted {
 /// Who is told of a call besides the counters.
 #[derive(Debug)]
 struct Followed {
-    span: Option<Box<dyn Span>>,
+    span: Option<Arc<dyn Span>>,
     remembered: Option<Active>,
 }
 
 impl Followed {
-    fn end(self, code: Code) {
+    fn end(self, code: Code, message: &str) {
         if let Some(remembered) = self.remembered {
             remembered.end(code);
         }
         if let Some(span) = self.span {
-            span.end(code);
+            span.end(code, message);
         }
     }
 }
@@ -204,6 +205,11 @@ impl Counted {
         self.followed = (span.is_some() || remembered.is_some()).then(|| Box::new(Followed { span, remembered }));
     }
 
+    /// Returns the span of the call, if it is sampled.
+    pub fn span(&self) -> Option<Arc<dyn Span>> {
+        self.followed.as_ref()?.span.clone()
+    }
+
     fn remembered(&self) -> Option<&Active> {
         self.followed.as_ref()?.remembered.as_ref()
     }
@@ -233,17 +239,21 @@ impl Counted {
         if let Some(remembered) = self.remembered() {
             remembered.fail(why);
         }
-        self.end(why.code());
+        self.finish(why.code(), why.message());
     }
 
     pub fn end(&mut self, code: Code) {
+        self.finish(code, "");
+    }
+
+    fn finish(&mut self, code: Code, message: &str) {
         if !std::mem::replace(&mut self.ended, true) {
             shards::here(|shard| shard.methods[self.meter.number()].handled[code as usize].add(1));
             if EXTENSIVE.load(Ordering::Relaxed) {
                 LATENCY[self.meter.number()].observe_seconds(self.begun.elapsed());
             }
             if let Some(followed) = self.followed.take() {
-                followed.end(code);
+                followed.end(code, message);
             }
         }
     }

@@ -240,7 +240,12 @@ pub struct Terms {
 }
 
 /// Serves a stream: takes requests in a task of its own, answers the responses.
-pub fn serve(watches: &Arc<Watches>, terms: Terms, requests: tonic::Streaming<pb::WatchRequest>) -> Responses {
+pub fn serve(
+    watches: &Arc<Watches>,
+    terms: Terms,
+    account: rpc::Account,
+    requests: tonic::Streaming<pb::WatchRequest>,
+) -> Responses {
     let (out, responses) = mpsc::channel(RESPONSES_MAX);
     let outbox = Outbox {
         watches: watches.clone(),
@@ -250,7 +255,7 @@ pub fn serve(watches: &Arc<Watches>, terms: Terms, requests: tonic::Streaming<pb
         inner: Mutex::default(),
     };
     let outbox = Arc::new(outbox);
-    let asked = Asked { outbox: outbox.clone(), terms, account: rpc::Account::default() };
+    let asked = Asked { outbox: outbox.clone(), terms, account };
     let taking = tokio::spawn(asked.take(requests)).abort_handle();
     Responses { responses, outbox, taking }
 }
