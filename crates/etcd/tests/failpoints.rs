@@ -318,10 +318,13 @@ fn what_was_acknowledged_survives_a_panic_at_every_place() {
 }
 
 /// What a member comes by that joins and gets the leader's database.
-const JOINING: [&str; 7] = [
+const JOINING: [&str; 10] = [
     "snapDBRenameBeforeDirSync",
     "raftDropHeartbeat",
     "raftBeforeFollowerSend",
+    "raftBeforeSaveSnap",
+    "raftAfterSaveSnap",
+    "raftAfterWALRelease",
     "applyBeforeOpenSnapshot",
     "applyAfterOpenSnapshot",
     "raftBeforeApplySnap",

@@ -131,10 +131,12 @@ impl LogWriter {
     /// A leader's snapshot takes the log's place. As Go: file, then record, then the hard state that commits it: a record
     /// above the last commit index is ignored, so that a crash in between leaves the log as it was.
     fn receive(&mut self, snapshot: Snapshot) -> Result<(), Fatal> {
+        failpoint::point!("raftBeforeSaveSnap");
         self.snapshotter.save(&snapshot)?;
         let metadata = snapshot.metadata;
         let (index, term) = (metadata.index, metadata.term);
         self.wal.save_snapshot(&WalSnapshot { index, term, conf_state: Some(metadata.conf_state.clone()) })?;
+        failpoint::point!("raftAfterSaveSnap");
         self.unsynced = true;
         self.newest_snapshot = index;
         self.done.received = Some(metadata);
@@ -170,6 +172,7 @@ impl LogWriter {
         // The hard state that makes the record count is durable, too.
         if let Some(received) = &self.done.received {
             self.wal.release_to(received.index)?;
+            failpoint::point!("raftAfterWALRelease");
         }
         self.done.room = self.has_room();
         self.done.next = !self.lacks_next;
@@ -196,9 +199,7 @@ impl LogWriter {
         assert!(self.hard_state.commit >= snapshot.index, "snapshot {} is past commit", snapshot.index);
         failpoint::point!("raftBeforeWALSaveSnaphot");
         self.wal.save_snapshot(snapshot)?;
-        failpoint::point!("raftAfterSaveSnap");
         self.wal.release_to(snapshot.index)?;
-        failpoint::point!("raftAfterWALRelease");
         self.done.recorded = Some(snapshot.index);
         Ok(())
     }

@@ -223,7 +223,6 @@ impl CheckpointJob {
 
 /// Whether there was room for the file. Without it the log is kept: no more is lost than its room.
 fn save(snapshotter: &Snapshotter, snapshot: &Snapshot) -> Result<bool, Fatal> {
-    failpoint::point!("raftBeforeSaveSnap");
     match snapshotter.save(snapshot) {
         Err(e) if e.is_for_want_of_room() => {
             tracing::warn!(error = %e, "the disk is full: the log is not shortened");
