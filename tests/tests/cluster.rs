@@ -318,12 +318,14 @@ async fn a_member_that_was_away_answers_when_it_has_caught_up() {
         }
         let (launch, url) = (seats.launch(2).clone(), seats.url(2));
         let coming = tokio::task::spawn_blocking(move || launch.try_start());
-        let first = loop {
-            let answer: Result<pb::RangeResponse, _> = Wire::lazy(&url, PATIENCE).unary(ask::RANGE, &get).await;
-            if let Ok(answer) = answer {
-                break answer;
+        let (first, status): (pb::RangeResponse, pb::StatusResponse) = loop {
+            let wire = Wire::lazy(&url, PATIENCE);
+            let status = wire.unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {});
+            if let (Ok(range), Ok(status)) = tokio::join!(wire.unary(ask::RANGE, &get), status) {
+                break (range, status);
             }
         };
+        assert_eq!(status.header.expect("a header").revision, revision, "round {round}");
         assert_eq!(first.kvs[0].mod_revision, revision, "round {round}");
         coming.await.expect("no panic").expect("it starts").stop();
         seats.start(2);

@@ -335,12 +335,16 @@ impl rpc::Member for Door {
     }
 }
 
-/// Whether the answer may be older than what others were told, and is more than a note on this very member.
+/// Returns whether the response comes from local state alone. Such a request must wait until a member that has just started
+/// has caught up, or a client could see the revision or the membership at one address go backwards.
 fn rests_on_own_state(request: &Request) -> bool {
     match request {
         Request::Range(range) => range.serializable,
         Request::Txn(txn) => store::validate::is_read_only(txn),
-        Request::Snapshot(_) | Request::Hash(_) | Request::HashKv(_) => true,
+        Request::MemberList(list) => !list.linearizable,
+        Request::Snapshot(_) | Request::Hash(_) | Request::HashKv(_) | Request::Status(_) | Request::LeaseLeases(_) => {
+            true
+        }
         _ => false,
     }
 }
