@@ -29,7 +29,8 @@ pub async fn examine(ctl: &Ctl) -> Examined {
     let is_listed = members.iter().any(|member| member.is_listed);
     let mut examined = Examined { members, is_listed, ..Examined::default() };
     // Listing alarms goes through consensus, so only a member with a leader can do it.
-    let with_leader = examined.members.iter().filter(|m| m.state.as_ref().is_ok_and(|state| state.leader != 0));
+    let with_leader =
+        examined.members.iter().filter(|m| !m.is_learner && m.state.as_ref().is_ok_and(|state| state.leader != 0));
     let client = with_leader.min_by_key(|m| !m.is_listed).map(|m| ctl.client.only(&m.endpoint).with_timeout(share * 2));
     let alarms = async { active_alarms(&client?).await };
     let left = ctl.timeout().saturating_sub(started.elapsed()).max(share);
@@ -204,6 +205,8 @@ async fn unless_failed<T>(asked: &Asked, endpoints: &[String], asking: impl Futu
 async fn status(client: &Client) -> Option<(u64, bool, State)> {
     let mut round_trip = Duration::MAX;
     let mut last = client.status(pb::StatusRequest {}).await.ok()?;
+    let applied_before = last.raft_applied_index;
+    let revision_before = last.header.unwrap_or_default().revision;
     for _ in 0..ROUND_TRIPS {
         let start = Instant::now();
         last = client.status(pb::StatusRequest {}).await.ok()?;
@@ -226,6 +229,7 @@ async fn status(client: &Client) -> Option<(u64, bool, State)> {
         index: last.raft_index,
         applied: last.raft_applied_index,
         revision: header.revision,
+        is_idle: (applied_before, revision_before) == (last.raft_index, header.revision),
         size: last.db_size,
         size_in_use: last.db_size_in_use,
         quota: last.db_size_quota,

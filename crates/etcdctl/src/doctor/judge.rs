@@ -33,6 +33,10 @@ const ROUND_TRIP_S: f64 = 0.1;
 
 /// All findings, the worst first; of one severity in the order of the members.
 pub fn judge(seen: &Examined) -> Vec<Finding> {
+    // The other checks assume one cluster, and would advise discarding one side's data.
+    if let Some(finding) = split_brain(seen) {
+        return vec![finding];
+    }
     let mut findings = Vec::new();
     identities(seen, &mut findings);
     quorum(seen, &mut findings);
@@ -47,6 +51,7 @@ pub fn judge(seen: &Examined) -> Vec<Finding> {
     }
     agreement(seen, &mut findings);
     hashes(seen, &mut findings);
+    revisions(seen, &mut findings);
     shape(seen, &mut findings);
     history(seen, &mut findings);
     findings.sort_by_key(|finding| finding.severity);
@@ -98,6 +103,39 @@ fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
 const QUORUM_CURE: &str = "start the members that are down; only if they are gone for good, stop all remaining members and pass all \
                            their data directories to etcdutl recover, which picks the newest";
 
+/// Finds two groups with one cluster ID that each have a leader, and of which one does not count the other's as a member.
+fn split_brain(seen: &Examined) -> Option<Finding> {
+    let led = || states(seen).filter(|(_, state)| state.members.iter().any(|member| member.id == state.leader));
+    let is_split = |a: &State, b: &State| a.cluster == b.cluster && a.members.iter().all(|m| m.id != b.leader);
+    let (a, b) = led().find_map(|(_, a)| led().find(|(_, b)| is_split(a, b)).map(|(_, b)| (a, b)))?;
+    let [a, b] = [a, b].map(|side| {
+        let followers = names(led().filter(|(_, state)| state.leader == side.leader).map(|(member, _)| member));
+        format!("{followers} (leader {:x}, revision {})", side.leader, side.revision)
+    });
+    let found = format!("split brain: {a} and {b} have different member lists and accept writes independently");
+    let cure = "if no member was removed just now, --force-new-cluster is the likely cause. Stop all clients and save a \
+                snapshot of each side, because each may have writes that the other lacks. Then stop one side, and add its \
+                members to the other with empty data directories";
+    Some(of_cluster(Critical, "split-brain", found, cure))
+}
+
+/// Finds members that have applied the same log entries and yet have different revisions. Hashes miss this, because they
+/// are taken at the lowest revision.
+fn revisions(seen: &Examined, findings: &mut Vec<Finding>) {
+    let mut by_index: BTreeMap<u64, BTreeMap<i64, Vec<&Member>>> = BTreeMap::new();
+    for (member, state) in states(seen).filter(|(member, state)| member.is_listed && state.is_idle) {
+        by_index.entry(state.applied).or_default().entry(state.revision).or_default().push(member);
+    }
+    for (index, by_revision) in by_index.into_iter().filter(|(_, by_revision)| by_revision.len() > 1) {
+        let sides: Vec<_> =
+            by_revision.into_iter().map(|(revision, m)| format!("{revision} on {}", names(m))).collect();
+        let found = format!("members hold different data: the revision at raft index {index} is {}", sides.join("; "));
+        let cure = "they may have been restored from different snapshots. Save a snapshot of each member, choose one, and \
+                    restore all members from it";
+        findings.push(of_cluster(Critical, "revision", found, cure));
+    }
+}
+
 /// Finds servers that share a member ID, and servers that the cluster does not list.
 fn identities(seen: &Examined, findings: &mut Vec<Finding>) {
     let listed_cluster = states(seen).find(|(member, _)| member.is_listed).map(|(_, state)| state.cluster);
@@ -125,7 +163,7 @@ fn identities(seen: &Examined, findings: &mut Vec<Finding>) {
             }
         }
     }
-    if !seen.is_listed && states(seen).next().is_some() {
+    if !seen.is_listed && states(seen).any(|(member, _)| !member.is_learner) {
         let found = "no endpoint returned the member list, so quorum and cluster size were not checked";
         findings.push(of_cluster(Warning, "members", found, "run the check again, with a longer --command-timeout"));
     }
@@ -141,7 +179,12 @@ fn is_mute(member: &Member) -> bool {
 fn quorum(seen: &Examined, findings: &mut Vec<Finding>) {
     let (all, up) = (voters(seen).count(), voters(seen).filter(|member| member.state.is_ok()).count());
     let current = || states(seen).filter(|(member, _)| member.is_listed || !seen.is_listed);
-    let leaders: BTreeSet<u64> = current().map(|(_, state)| state.leader).filter(|leader| *leader != 0).collect();
+    // A learner never campaigns, so it still names its last leader when that leader is gone.
+    let leaders: BTreeSet<u64> = current()
+        .filter(|(member, _)| !member.is_learner)
+        .map(|(_, state)| state.leader)
+        .filter(|leader| *leader != 0)
+        .collect();
     let mute: Vec<String> = seen.members.iter().filter(|member| is_mute(member)).map(Member::shown).collect();
     if states(seen).next().is_none() && !mute.is_empty() {
         let found = format!(
@@ -153,6 +196,9 @@ fn quorum(seen: &Examined, findings: &mut Vec<Finding>) {
     } else if !seen.is_listed && states(seen).next().is_none() {
         let cure = "mend what is found at the endpoints below, or name others with --endpoints";
         findings.push(of_cluster(Critical, "unreachable", "no endpoint answers", cure));
+    } else if !seen.is_listed && states(seen).all(|(member, _)| member.is_learner) {
+        let found = "only learners responded, and a learner cannot show whether the cluster has a quorum";
+        findings.push(of_cluster(Critical, "unreachable", found, "pass the voters' client URLs in --endpoints"));
     } else if all > 0 && up < all / 2 + 1 && seen.alarms.is_some() {
         let found = format!("only {up} of {all} voters can be reached from here; the cluster works all the same");
         let cure = "give them client URLs that this host can reach (--advertise-client-urls), or ask from another host";
@@ -256,8 +302,9 @@ fn follows(seen: &Examined, member: &Member, state: &State, findings: &mut Vec<F
         findings.push(member.finds(Warning, "lag", format!("its {what} is {lag} behind"), cure));
     }
     if member.is_learner {
-        let cure = format!("when it has caught up: etcdctl member promote {:x}", member.id);
-        findings.push(member.finds(Note, "learner", "it is a learner: it has no vote", cure));
+        let cure = format!("when it has caught up: etcdctl member promote {:x} ; then run this check again", member.id);
+        let found = "it is a learner: it has no vote, and its data was not compared because learners serve no hashes";
+        findings.push(member.finds(Note, "learner", found, cure));
     }
     let own = state.errors.iter().filter(|error| !error.contains("NOSPACE") && !error.contains("CORRUPT"));
     for error in own.filter(|error| !error.contains("no leader")) {
@@ -583,6 +630,38 @@ mod tests {
         let first = seen.members[0].state.as_mut().unwrap();
         (first.index, first.applied) = (90_000, 90_000);
         assert_eq!(found(&seen), [one(Critical, "cluster", ""), one(Note, "version", "")].concat());
+    }
+
+    #[test]
+    fn split_brain_blames_neither_side() {
+        for is_majority_listed in [false, true] {
+            let mut seen = cluster(3);
+            for member in &mut seen.members {
+                let (leader, size) = if member.id == 1 { (1, 1) } else { (2, 3) };
+                member.is_listed = member.id == 1 || is_majority_listed;
+                let state = member.state.as_mut().unwrap();
+                state.leader = leader;
+                state.members =
+                    (1..=size).map(|id| api::pb::etcdserverpb::Member { id, ..Default::default() }).collect();
+            }
+            assert_eq!(found(&seen), one(Critical, "split-brain", ""));
+        }
+    }
+
+    #[test]
+    fn different_revisions_at_one_index_are_critical_only_on_idle_members() {
+        let mut seen = cluster(3);
+        seen.members[0].state.as_mut().unwrap().revision += 1;
+        assert_eq!(found(&seen), []);
+        seen.members.iter_mut().for_each(|member| member.state.as_mut().unwrap().is_idle = true);
+        assert_eq!(found(&seen), one(Critical, "revision", ""));
+    }
+
+    #[test]
+    fn a_learner_alone_does_not_make_a_cluster_healthy() {
+        let learner = Member { is_listed: false, is_learner: true, ..member(4) };
+        let seen = Examined { members: vec![learner], ..Examined::default() };
+        assert_eq!(found(&seen), [one(Critical, "unreachable", ""), one(Note, "learner", "m4")].concat());
     }
 
     #[test]

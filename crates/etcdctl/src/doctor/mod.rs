@@ -64,6 +64,8 @@ pub struct State {
     pub index: u64,
     pub applied: u64,
     pub revision: i64,
+    /// Whether the member had nothing to apply while it was examined, so that `revision` is exactly that of `applied`.
+    pub is_idle: bool,
     pub size: i64,
     pub size_in_use: i64,
     pub quota: i64,
