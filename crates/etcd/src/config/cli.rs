@@ -4,7 +4,7 @@
 //! is named, alone decides; otherwise a flag beats its variable's default, and a flag **and** its variable together
 //! are refused.
 
-use super::removed::{REMOVED, Removed, Sources};
+use super::removed::{REMOVED, Removed, Sources, not_applied};
 use super::table::{Config, FLAGS, Flag, IGNORED};
 use super::{RAFT_TIMEOUT_MIN, defaults, yaml};
 use crate::logging::{Level, Note};
@@ -239,10 +239,11 @@ fn from_flags_and_env(
     }
     for old in REMOVED {
         let variable = variable_of(old.name);
-        let by_variable = variables.get(variable.as_str()).filter(|value| !value.is_empty());
-        let by_flag = removed.get(old.name).map(|value| (format!("--{}", old.name), value.as_str()));
-        for (spelling, value) in by_flag.into_iter().chain(by_variable.map(|value| (variable.clone(), *value))) {
-            notes.push(sources.apply_removed(config, old, &spelling, value).map_err(Failure::Verify)?);
+        if let Some(value) = removed.get(old.name) {
+            notes.push(sources.apply_removed(config, old, &format!("--{}", old.name), value).map_err(Failure::Verify)?);
+        }
+        if let Some(value) = variables.get(variable.as_str()).filter(|value| !value.is_empty()) {
+            notes.push(sources.apply_removed(config, old, &variable, value).unwrap_or_else(not_applied));
         }
     }
     raise_timeouts(config, notes);

@@ -94,8 +94,9 @@ Fix these keys before going back to Go etcd.
   punctuation (`data_dir`, `dataDir`), a top-level key inside a TLS section, or up to two typing errors.
 * Such a key is never applied to `force-new-cluster`, `unsafe-no-fsync` or `v2-deprecation`. It is not applied to `name`,
   `data-dir` or `wal-dir` if the directory that Go etcd would use already has a WAL.
-* If it contradicts the right key, the member does not start. It is ignored instead if it has a typing error or holds
-  the default value.
+* If it contradicts the right key, it is ignored. A TLS or auth setting prevents the start instead, unless it has a typing
+  error or holds the default value.
+* A misplaced CA file is ignored if `client-cert-auth: false` is set, because it would make client certificates mandatory.
 * Keys inside an unknown section are not applied.
 * A value may be written as on the command line (`10m`, `'true'`, `a,b`), as a list where Go requires a comma-separated
   string, and as a mapping for `feature-gates`. Go etcd rejects these forms, so they cause a warning too.
@@ -105,7 +106,8 @@ const REMOVED_FLAGS: &str = "
 ## Flags of older releases
 
 These are accepted as flags, variables and file keys, with a warning. Renamed flags and feature gates take effect. The
-member does not start if the old and the new spelling have different values. A flag that turns on a removed feature, such
+member does not start if a removed flag contradicts its replacement; a variable or file key that does so is ignored.
+A flag that turns on a removed feature, such
 as `--enable-v2=true`, is an error; the same variable or key is ignored with a warning.
 ";
 

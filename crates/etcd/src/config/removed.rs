@@ -150,6 +150,11 @@ impl Removed {
     }
 }
 
+/// Returns the warning for a variable or file key that cannot be applied. Go etcd 3.7 ignores it and starts, so we do too.
+pub fn not_applied(error: String) -> Note {
+    Note::new(Level::Warn, "ignoring a setting that Go etcd also ignores").text("error", &error)
+}
+
 /// Records which spelling gave each setting its value, so that two spellings that disagree can be reported.
 #[derive(Debug, Default)]
 pub struct Sources(BTreeMap<&'static str, String>);

@@ -510,8 +510,8 @@ fn old_and_new_spellings_must_agree() {
         "--experimental-compaction-batch-limit and --compaction-batch-limit",
     );
     conflict(
-        loaded("--feature-gates=InitialCorruptCheck=false", &[("ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK", "true")]),
-        "ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK and the feature gate InitialCorruptCheck",
+        loaded("--feature-gates=InitialCorruptCheck=false --experimental-initial-corrupt-check", &[]),
+        "--experimental-initial-corrupt-check and the feature gate InitialCorruptCheck",
     );
     conflict(
         from_yaml("conflict", "client-cert-auth: true\nclient-transport-security: {client-cert-auth: false}"),
@@ -521,6 +521,20 @@ fn old_and_new_spellings_must_agree() {
     assert!(!stage.enabled(Gate::InitialCorruptCheck) && stage.enabled(Gate::CompactHashCheck));
     assert_eq!(verdict("--debug --log-level=warn").unwrap().log_level, "warn");
     assert_eq!(from_yaml("conflict", "log-output: default\nlog-outputs: [stdout]").config.log_outputs, ["stdout"]);
+}
+
+#[test]
+fn leftovers_that_go_ignores_do_not_prevent_the_start_or_override_current_settings() {
+    for (with_leftover, flags) in [
+        (loaded("", &[("ETCD_DEBUG", "no")]), ""),
+        (loaded("--log-outputs=stderr", &[("ETCD_LOG_OUTPUT", "default")]), "--log-outputs=stderr"),
+        (from_yaml("leftover", "max-wals: 6\nmax_wals: 7"), "--max-wals=6"),
+        (from_yaml("leftover", "max-learners: 2\nexperimental-max-learners: 3"), "--max-learners=2"),
+        (from_yaml("leftover", "client-transport-security: {client-cert-auth: false, ca-file: a}"), ""),
+    ] {
+        assert_eq!((&with_leftover.failure, &with_leftover.config), (&None, &loaded(flags, &[]).config));
+        assert_eq!(warnings(&with_leftover).len(), 1, "{:?}", with_leftover.notes);
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@
 use super::cli::Failure;
 use super::has_log;
 use super::keys::{self, Meaning};
-use super::removed::{Sources, Successor};
+use super::removed::{Sources, Successor, not_applied};
 use super::table::{Config, FLAGS, Flag, Section, Slot};
 use super::yaml_lines;
 use crate::logging::{Level, Note};
@@ -121,7 +121,7 @@ impl<'a> Reader<'a> {
                         if value.is_number() && successor.is_some_and(Flag::is_duration) {
                             text = format!("{}ns", signed(value).map_or(text, |number| number.to_string()));
                         }
-                        self.sources.apply_removed(self.config, removed, &path, &text).map_err(Failure::Verify)?
+                        self.sources.apply_removed(self.config, removed, &path, &text).unwrap_or_else(not_applied)
                     }
                 }
                 Meaning::Typo(flag) if self.sources.contains(flag.id()) => ignored(&path, Some(flag)),
@@ -154,15 +154,27 @@ impl<'a> Reader<'a> {
     /// Applies a key that stands for `flag`, and returns the warning to log.
     fn misplaced(&mut self, path: &str, flag: &'static Flag, value: &Value) -> Result<Note, Failure> {
         let mut changed = self.config.clone();
+        let is_security = matches!(flag.section, Section::Security | Section::Auth);
         if lenient_setting(flag, value, &mut changed).is_err() {
-            return match flag.section {
-                Section::Security | Section::Auth => {
-                    Err(Failure::Verify(format!("invalid value for {path}, which stands for {}", flag.file_key())))
-                }
-                _ => Ok(ignored(path, Some(flag))),
+            return match is_security {
+                true => Err(Failure::Verify(format!("invalid value for {path}, which stands for {}", flag.file_key()))),
+                false => Ok(ignored(path, Some(flag))),
             };
         }
-        self.sources.merge(self.config, changed, flag.id(), path).map_err(Failure::Verify)?;
+        // A trusted CA makes client certificates mandatory, which would override an explicit `client-cert-auth: false`.
+        let is_declined = match flag.name {
+            "trusted-ca-file" => self.sources.contains("client-cert-auth") && !self.config.client_cert_auth,
+            "peer-trusted-ca-file" => {
+                self.sources.contains("peer-client-cert-auth") && !self.config.peer_client_cert_auth
+            }
+            _ => false,
+        };
+        if is_declined {
+            return Ok(ignored(path, Some(flag)));
+        }
+        if let Err(conflict) = self.sources.merge(self.config, changed, flag.id(), path) {
+            return if is_security { Err(Failure::Verify(conflict)) } else { Ok(not_applied(conflict)) };
+        }
         let note = Note::new(Level::Warn, "applying a configuration file key that Go etcd would ignore");
         Ok(note.text("key", path).text("applied-as", flag.file_key()))
     }
