@@ -122,3 +122,18 @@ async fn learners_answer_as_gos_do() {
     assert_eq!(conversation(&go).await, ours);
     println!("learners: {} equal answers", ours.len());
 }
+
+#[tokio::test]
+async fn a_rejected_promotion_is_logged() {
+    let folder = TempDir::new("rejected-promotion");
+    let voter = Launch::new(&our_etcd(), &folder.join("voter")).start();
+    let wire = Wire::connect(&voter.client_url()).await;
+    let add = pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
+    let added: pb::MemberAddResponse = wire.unary(MEMBER_ADD, &add).await.expect("a learner");
+    let promote = pb::MemberPromoteRequest { id: added.member.expect("the learner").id };
+    wire.unary::<_, pb::MemberPromoteResponse>(PROMOTE, &promote).await.expect_err("it never started");
+    let until = Instant::now() + PATIENCE;
+    while !voter.log().contains("rejecting promote learner: learner is not ready") {
+        assert!(Instant::now() < until, "{}", voter.log());
+    }
+}

@@ -162,6 +162,7 @@ impl<T> Member<T> {
                 Ok(())
             }
             Err(why) => {
+                self.log_rejected_change(&Request::MemberPromote(pb::MemberPromoteRequest { id }), &why);
                 self.membership.count_unpromoted(&why);
                 Err((promoting.ticket, why))
             }
