@@ -313,7 +313,7 @@ fn numbered<M: Member>(path: &str) -> Result<(usize, &'static Method<M>), Status
 /// An encoding that is known, a method that learners have, a valid client version, a leader where one is asked for.
 fn check<M: Member>(port: &Port<M>, method: &Method<M>, fields: &Fields<'_>) -> Result<(), Status> {
     if let Some(encoding) = fields.encoding
-        && !matches!(encoding.as_bytes(), b"gzip" | b"identity")
+        && !matches!(encoding.as_bytes(), b"gzip" | b"identity" | b"")
     {
         let encoding = String::from_utf8_lossy(encoding.as_bytes());
         let text = format!("grpc: Decompressor is not installed for grpc-encoding \"{encoding}\"");

@@ -9,6 +9,8 @@
 //!   ping. If an idle client does not, we send the final GOAWAY ourselves, so that it can retry later requests elsewhere.
 //! * **Lingering close.** Closing a socket with unread input resets the connection, which discards responses that are
 //!   still in transit. Like grpc-go, we close only our direction and give the client time to close its own.
+//! * **HTTP/1 half-close.** hyper abandons a request when the client closes its direction. That cancels a gateway call as
+//!   in Go, but Go still serves a GET or HEAD, so the end of the input is delayed for those.
 //! * **Logging** of every stream reset and connection error that the server sends.
 //!
 //! Incoming frames also pass through [`Inbound`]. Our own GOAWAY frames are sent when h2 flushes, because h2 flushes
@@ -37,6 +39,8 @@ pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(120);
 const STRIKES_MAX: u32 = 2;
 /// How long to wait for the client to close its direction. grpc-go waits equally long.
 const LINGER: Duration = Duration::from_secs(1);
+/// How long a half-closed HTTP/1 connection waits for its response to begin. This exceeds the timeout of a health check.
+const HALF_CLOSE_MAX: Duration = Duration::from_secs(10);
 /// How long a connection may stay idle after the first GOAWAY before it gets the final one.
 const DRAIN_IDLE: Duration = Duration::from_millis(700);
 /// Replaces [`LINGER`] after [`DRAIN_IDLE`], so that an unresponsive client delays a shutdown by one second in total.
@@ -76,8 +80,17 @@ enum Phase {
     /// The number of preface bytes received, and the deadline for the rest.
     Preface(usize, Pin<Box<Sleep>>),
     Http2(Box<Http2>),
+    Http1(Http1),
+}
+
+#[derive(Debug, Default)]
+struct Http1 {
     /// The number of bytes received since the server last wrote, which bounds the size of an unfinished request head.
-    Http1(usize),
+    unanswered: usize,
+    /// Whether those bytes begin with GET or HEAD.
+    is_get: bool,
+    /// Delays the end of the input.
+    half_close: Option<Pin<Box<Sleep>>>,
 }
 
 #[derive(Debug, Default)]
@@ -280,7 +293,7 @@ impl<S> Policed<S> {
         if let Phase::Preface(matched, _) = &mut self.phase {
             preface_len = bytes.len().min(PREFACE.len() - *matched);
             if !PREFACE[*matched..].starts_with(&bytes[..preface_len]) {
-                self.phase = Phase::Http1(0);
+                self.phase = Phase::Http1(Http1::default());
             } else if *matched + preface_len == PREFACE.len() {
                 self.phase = Phase::Http2(Box::default());
             } else {
@@ -290,7 +303,10 @@ impl<S> Policed<S> {
         let Http2 { inbound, state, .. } = match &mut self.phase {
             Phase::Http2(http2) => &mut **http2,
             Phase::Preface(..) => return bytes.len(),
-            Phase::Http1(unanswered) => {
+            Phase::Http1(Http1 { unanswered, is_get, .. }) => {
+                if *unanswered == 0 {
+                    *is_get = matches!(bytes, [b'G' | b'H', ..]);
+                }
                 *unanswered = HTTP1_HEAD_MAX.min(*unanswered + bytes.len());
                 return bytes.len();
             }
@@ -317,7 +333,12 @@ impl<S> Policed<S> {
                 let Http2 { outbound, state, .. } = &mut **http2;
                 outbound.feed(bytes, |frame, payload| state.on_sent(frame, payload, self.remote));
             }
-            Phase::Http1(unanswered) => *unanswered = 0,
+            Phase::Http1(http1) => {
+                (http1.unanswered, http1.is_get) = (0, false);
+                if let Some(timer) = &mut http1.half_close {
+                    timer.as_mut().reset(Instant::now() + LINGER);
+                }
+            }
             Phase::Preface(..) => {}
         }
     }
@@ -326,7 +347,7 @@ impl<S> Policed<S> {
     fn update_charge(&mut self) -> bool {
         let cost = match &self.phase {
             Phase::Preface(..) => 0,
-            Phase::Http1(unanswered) => *unanswered,
+            Phase::Http1(http1) => http1.unanswered,
             Phase::Http2(http2) => {
                 http2.state.open_cost + http2.state.backlog * BACKLOG_FRAME_COST + http2.inbound.buffered()
             }
@@ -447,6 +468,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for Policed<S> {
                 return this.poll_idle(cx);
             }
             if buf.filled().len() == start {
+                if let Phase::Http1(Http1 { is_get, half_close, .. }) = &mut this.phase
+                    && (*is_get || half_close.is_some())
+                {
+                    ready!(half_close.get_or_insert_with(|| Box::pin(sleep(HALF_CLOSE_MAX))).as_mut().poll(cx));
+                }
                 return Poll::Ready(Ok(()));
             }
             let unchanged = this.on_read(&buf.filled()[start..]);

@@ -68,6 +68,7 @@ fn header_fields_that_grpc_go_ignores_are_ignored() {
         (":scheme", Some(b"not a scheme")),
         (":scheme", None),
         ("host", Some(b"another.example")),
+        ("grpc-encoding", Some(b"")),
         ("te", Some(b"trailers, gzip")),
         ("content-length", Some(b"1")),
         ("keep-alive", Some(b"timeout=5")),
@@ -174,6 +175,23 @@ fn a_watch_whose_connection_ends_counts_as_canceled() {
                 break;
             }
             assert!(Instant::now() < deadline, "the watch did not end");
+        }
+    }
+}
+
+/// This is what `printf ... | nc -N` does in a health check.
+#[test]
+fn a_get_is_served_after_the_client_has_closed_its_direction() {
+    use std::io::{Read as _, Write as _};
+    let folder = TempDir::new("half-close");
+    for server in servers(&folder) {
+        for _ in 0..5 {
+            let mut stream = std::net::TcpStream::connect(server.client_address()).expect("the server listens");
+            stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").expect("the connection is open");
+            stream.shutdown(std::net::Shutdown::Write).expect("the connection is open");
+            let mut response = String::new();
+            stream.read_to_string(&mut response).expect("a response");
+            assert!(response.contains("process_start_time_seconds"), "{response}");
         }
     }
 }
