@@ -42,7 +42,8 @@ async fn refusals(seats: &Seats) -> BTreeSet<String> {
     for answers in together(asked).await {
         for (what, answer) in ["a put", "a linearizable read"].into_iter().zip(answers) {
             let error = answer.unwrap_or_else(|| panic!("{what} was served without a quorum"));
-            let known = error.code() == Code::Unavailable && REFUSALS.contains(&error.message());
+            let known = error.code() == Code::Unavailable && REFUSALS.contains(&error.message())
+                || (error.code(), error.message()) == (Code::DeadlineExceeded, api::Error::NOT_PROPOSED.message());
             assert!(known, "{what}: {error:?}\n{}", seats.logs());
             said.insert(format!("{what}: {}", error.message()));
         }

@@ -358,6 +358,10 @@ impl Client {
     /// `isSafeRetry` and `refreshToken`).
     fn is_worth_resending(&self, status: &Status) -> bool {
         let error = Error::from(status.clone());
+        if status.code() == Code::DeadlineExceeded && error.is(&api::Error::NOT_PROPOSED) {
+            // The server uses the same error for the caller's own deadline, which says nothing about the request's effect.
+            return self.deadline.is_none_or(|deadline| Instant::now() + Duration::from_secs(1) < deadline);
+        }
         // A client that authenticates by certificate has no token to refresh when an auth change overtakes its write.
         self.can_avoid_learner(&error) || error.is(&api::Error::AuthOldRevision) && self.speaker.token().is_none()
     }

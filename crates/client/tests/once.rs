@@ -91,9 +91,10 @@ async fn a_write_that_reaches_a_learner_goes_to_the_next_endpoint() {
 }
 
 #[tokio::test]
-async fn a_write_without_a_token_is_resent_after_a_concurrent_auth_change() {
+async fn a_write_without_a_token_is_resent_after_an_auth_change_or_a_wait_for_a_leader() {
     let fake = Fake::start(|_, before| match before {
         0 => Act::Refuse(api::Error::AuthOldRevision),
+        1 => Act::Refuse(api::Error::NOT_PROPOSED),
         _ => Act::message(&pb::PutResponse::default()),
     })
     .await;

@@ -12,7 +12,7 @@ use super::Member;
 use api::raft::{ConfChange, Message, MessageType};
 use bytes::Bytes;
 use raft::Role;
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 /// What peers' proposals may take here, bytes. Those past it are lost, as any message may be. Members' own clients have
 /// credits.
@@ -137,8 +137,17 @@ impl<T> Member<T> {
     /// Frees the proposals that have timed out or were canceled. Proposals of peers are dropped after an election timeout
     /// without a leader, because this member cannot see whether their clients still wait.
     pub(super) fn prune_held(&mut self) {
+        let overdue: BTreeSet<u64> = self.pending.overdue(self.now_ms).collect();
         for proposal in std::mem::take(&mut self.held).proposals {
             match proposal {
+                Proposal::Own(id, _) if overdue.contains(&id) => {
+                    if let Some(waiter) = self.pending.take(id) {
+                        self.abandon(waiter, api::Error::NOT_PROPOSED);
+                    }
+                }
+                Proposal::Change(change) if self.membership.is_overdue(change.id, self.now_ms) => {
+                    self.refuse_change(change.id, api::Error::NOT_PROPOSED);
+                }
                 Proposal::Own(id, data) if self.pending.contains(id) => self.hold(id, data),
                 Proposal::Change(ref change) if self.membership.ticket(change.id).is_some() => {
                     self.held.proposals.push_back(proposal);

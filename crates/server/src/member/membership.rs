@@ -81,6 +81,11 @@ impl<T> Default for Membership<T> {
 }
 
 impl<T> Membership<T> {
+    /// Returns whether a client waits for conf change `id`, and its deadline has passed.
+    pub(super) fn is_overdue(&self, id: u64, now_ms: u64) -> bool {
+        self.waiting.get(&id).is_some_and(|changing| changing.deadline_ms <= now_ms)
+    }
+
     /// Returns the ticket of the client that waits for conf change `id`.
     pub(super) fn ticket(&self, id: u64) -> Option<&T> {
         self.waiting.get(&id).map(|changing| &changing.ticket)

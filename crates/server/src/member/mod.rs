@@ -289,11 +289,11 @@ impl<T> Member<T> {
             self.follow_leadership();
         }
         if ticks > 0 {
+            self.prune_held();
             self.expire_waiters();
             self.tick_leadership();
             self.tick_stall();
             self.tick_membership();
-            self.prune_held();
             self.settle_moves();
             self.tick_reads();
             self.tick_leases();

@@ -52,6 +52,11 @@ impl<T> Pending<T> {
         self.by_id.contains_key(&id)
     }
 
+    /// Returns the IDs of the proposals whose deadline has passed.
+    pub fn overdue(&self, now_ms: u64) -> impl Iterator<Item = u64> {
+        self.deadlines.iter().take_while(move |(deadline, _)| *deadline <= now_ms).map(|(_, id)| *id)
+    }
+
     /// Returns the ticket of proposal `id`, if a client waits for it.
     pub fn ticket(&self, id: u64) -> Option<&T> {
         match self.by_id.get(&id)? {

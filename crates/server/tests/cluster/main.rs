@@ -365,8 +365,10 @@ fn a_leader_that_died_is_removed_while_the_others_elect() {
     }
     for _ in 0..2 {
         let ticket = world.ask(last, Request::MemberUpdate(pb::MemberUpdateRequest { id: last, peer_ur_ls: url(9) }));
+        let write = world.ask(last, put("k"));
         world.pass(61_000);
-        assert_eq!(world.answers.remove(&ticket), Some(Err(api::Error::Timeout)));
+        assert_eq!(world.answers.remove(&ticket), Some(Err(api::Error::NOT_PROPOSED)));
+        assert_eq!(world.answers.remove(&write), Some(Err(api::Error::NOT_PROPOSED)));
     }
 }
 

@@ -11,7 +11,9 @@ use server::{Request, Who};
 
 /// It was not proposed, and never will be.
 pub fn is_refusal(e: &api::Error) -> bool {
-    matches!(e, api::Error::RequestTooManyRequests) || e.to_string() == "raft proposal dropped"
+    matches!(e, api::Error::RequestTooManyRequests)
+        || *e == api::Error::NOT_PROPOSED
+        || e.to_string() == "raft proposal dropped"
 }
 
 /// Answers that tell nothing of what became of the request.
