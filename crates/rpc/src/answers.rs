@@ -6,7 +6,7 @@ use crate::courtesy::{Courtesy, PIECE};
 use crate::ends::End;
 use crate::messages::PREFIX;
 use crate::metrics::calls::Counted;
-use crate::responses::Unsent;
+use crate::responses::{self, Unsent};
 use bytes::{BufMut as _, Bytes};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response, StatusCode};
@@ -326,7 +326,7 @@ pub(crate) struct Streamed<S, T> {
     has_responded: bool,
     gzip: bool,
     end: End,
-    _claim: Claim,
+    claim: Claim,
     counted: Option<Counted>,
 }
 
@@ -381,7 +381,7 @@ where
             has_responded: false,
             gzip,
             end,
-            _claim: claim,
+            claim,
             counted,
         }))
     }
@@ -460,7 +460,10 @@ where
                 counted.sent(messages, bytes);
             }
             self.usual = self.data.len().min(TOGETHER);
-            self.sending = std::mem::take(&mut self.data).into();
+            match responses::undelayed(self.claim.owner(), std::mem::take(&mut self.data).into()) {
+                Ok(data) => self.sending = data,
+                Err(why) => (self.phase, self.rest) = (Phase::Ended(why), Bytes::new()),
+            }
         }
         Poll::Ready(match self.sending.len() {
             0 => self.trailers().map(Frame::trailers),

@@ -73,7 +73,12 @@ pub trait Member: Send + Sync + 'static {
     /// Unary calls, and each message of a keepalive stream.
     fn call(&self, caller: Caller, request: Request) -> Answer;
     /// KV.RangeStream: chunks.
-    fn range_stream(&self, caller: Caller, request: pb::RangeRequest) -> Pieces<pb::RangeStreamResponse>;
+    fn range_stream(
+        &self,
+        caller: Caller,
+        request: pb::RangeRequest,
+        owner: crate::Owner,
+    ) -> Pieces<pb::RangeStreamResponse>;
     /// Maintenance.Snapshot: image chunks, then the digest; headers absent.
     fn snapshot(&self, caller: Caller) -> Pieces<pb::SnapshotResponse>;
     fn watch(&self, caller: Caller) -> WatchStream;

@@ -64,6 +64,7 @@ struct OwnerState {
     /// `None` for a Unix socket.
     remote: Option<SocketAddr>,
     is_evicted: AtomicBool,
+    is_yielding: AtomicBool,
     waker: AtomicWaker,
     /// Bytes written to the connection.
     sent: AtomicU64,
@@ -92,6 +93,29 @@ impl Owner {
     pub(crate) fn poll_evicted(&self, cx: &mut Context<'_>) -> Poll<()> {
         self.0.waker.register(cx.waker());
         if self.is_evicted() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Holds back the connection's calls until the other connections of this thread have run.
+    ///
+    /// Call this after expensive work. Tasks run in the order in which they were woken, so a connection with hundreds of
+    /// expensive calls would otherwise finish all of them first.
+    pub(crate) fn yield_thread(&self) {
+        if !self.0.is_yielding.swap(true, Ordering::Relaxed) {
+            let owner = self.clone();
+            tokio::spawn(async move {
+                tokio::task::yield_now().await;
+                owner.0.is_yielding.store(false, Ordering::Relaxed);
+            });
+        }
+    }
+
+    /// Completes when the connection's calls may run; see [`Owner::yield_thread`].
+    pub(crate) fn poll_runnable(&self, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.0.is_yielding.load(Ordering::Relaxed) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
     }
 
     pub(crate) fn add_sent(&self, bytes: usize) {
@@ -187,6 +211,11 @@ impl Budget {
     /// Returns the sum of the claims of `owner`, in bytes.
     pub fn held_by(&self, owner: &Owner) -> usize {
         self.usage.lock().hosts.get(&owner.host()).and_then(|host| host.get(&owner.key())).map_or(0, |h| h.bytes)
+    }
+
+    /// Returns the sum of the claims of all connections from the host of `owner`, in bytes.
+    pub fn held_by_host(&self, owner: &Owner) -> usize {
+        self.usage.lock().hosts.get(&owner.host()).map_or(0, |host| host.values().map(|holder| holder.bytes).sum())
     }
 
     /// Returns the owners that hold a part of this budget.

@@ -35,6 +35,9 @@ use tonic::{Code, Status};
 /// How long a unary response waits for the client to end its side of the stream. grpc-go does not require that end.
 const END_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// Size in bytes above which decoding or encoding a message is followed by a yield to other connections.
+const EXPENSIVE: usize = 512 << 10;
+
 /// A call on its way to its response.
 pub(crate) struct Call<M: Member>(State<M>);
 
@@ -186,6 +189,7 @@ impl<M: Member> Working<M> {
         {
             return Poll::Ready(Err(why));
         }
+        ready!(self.messages.owner().poll_runnable(cx));
         loop {
             let message = match &mut self.step {
                 Step::Reading { first, .. } if self.method.kind.is_stream() => {
@@ -214,7 +218,7 @@ impl<M: Member> Working<M> {
                 }
                 Step::Served(work) => {
                     self.messages.discard_available(cx);
-                    let answer = ready!(work.as_mut().poll(cx)).map(Body::message);
+                    let answer = ready!(work.as_mut().poll(cx)).and_then(|framed| self.undelayed(framed));
                     self.step = Step::ending(answer);
                     continue;
                 }
@@ -240,6 +244,7 @@ impl<M: Member> Working<M> {
             Step::Reading { caller, .. } => std::mem::take(caller),
             Step::Asked(..) | Step::Repeating(_) | Step::Served(_) | Step::Ending(..) => Caller::default(),
         };
+        self.yield_after(message.len());
         self.messages.hold(message.len() + decoded_footprint(self.method.name, &message) + caller.token_len())?;
         self.told.request(&message);
         if let Some(counted) = &self.counted {
@@ -266,16 +271,29 @@ impl<M: Member> Working<M> {
         Ok(None)
     }
 
+    fn yield_after(&self, bytes: usize) {
+        if bytes > EXPENSIVE {
+            self.messages.owner().yield_thread();
+        }
+    }
+
+    /// Returns the body for a response that cannot be produced again.
+    fn undelayed(&self, framed: Bytes) -> Result<Body, Status> {
+        self.yield_after(framed.len());
+        responses::undelayed(self.messages.owner(), framed).map(Body::message)
+    }
+
     /// Encodes the member's response. `reader` is the caller of a read, which is repeated later if memory is short.
     fn respond(&self, answer: Result<server::Response, api::Error>, reader: Option<Caller>) -> Step {
         let body = match encode(self.method, answer, self.gzip) {
+            Ok(Body::Message(Some(framed))) if reader.is_none() => return Step::ending(self.undelayed(framed)),
             Ok(body) if Unsent::counts(body.message_bytes() as usize) => body,
             small => return Step::ending(small),
         };
         let bytes = body.message_bytes() as usize;
         let owner = self.messages.owner().clone();
         let (Some(caller), Kind::Asked(asked)) = (reader, &self.method.kind) else {
-            return Step::ending(Ok(body.track(Unsent::new(&owner, bytes, None))));
+            return Step::ending(Ok(body));
         };
         if let Some(unsent) = responses::try_admit(&owner, bytes) {
             return Step::ending(Ok(body.track(unsent)));

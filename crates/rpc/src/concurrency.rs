@@ -36,7 +36,7 @@ const NOT_LEADER: &str = "election: not leader";
 const NO_LEADER_FIELD: &str = "\"leader\" field must be provided";
 
 fn unknown(error: Error) -> Status {
-    Status::unknown(error.message())
+    if error == Error::NOT_PROPOSED { crate::services::status(&error) } else { Status::unknown(error.message()) }
 }
 
 fn unexpected(response: &Response) -> Error {
@@ -45,7 +45,8 @@ fn unexpected(response: &Response) -> Error {
 
 /// Returns whether the same request may succeed at this member later.
 fn is_transient(error: &Error) -> bool {
-    *error == Error::RequestTooManyRequests || error.code() == api::Code::Unavailable && *error != Error::Stopped
+    [Error::RequestTooManyRequests, Error::NOT_PROPOSED].contains(error)
+        || error.code() == api::Code::Unavailable && *error != Error::Stopped
 }
 
 fn revision_of(header: Option<pb::ResponseHeader>) -> i64 {
@@ -305,7 +306,7 @@ impl<M: Member> Services<M> {
 
     pub fn observe(&self, caller: Caller, r: elect::LeaderRequest, terms: Terms) -> Body {
         let prefix = recipes::below(&r.name);
-        let (out, leaders) = mpsc::channel(16);
+        let (out, leaders) = mpsc::channel(1);
         let services = self.clone();
         tokio::spawn(async move {
             let observe = async {

@@ -172,8 +172,8 @@ fn begin<M: Member>(
 ) -> Call<M> {
     let Admitted { method, counted, caller, limit, gzip, wants_leader } = call;
     let stop = method.endless.then(|| port.stop.clone());
-    let leader = (method.endless && wants_leader && method.kind.is_stream())
-        .then(|| (port.services.0.leader_known(), port.limits.leaderless()));
+    let leader =
+        (wants_leader && method.kind.is_stream()).then(|| (port.services.0.leader_known(), port.limits.leaderless()));
     let end = End::new(limit, stop, leader);
     crate::courtesy::note_call();
     let meter = counted.as_ref().map(Counted::meter);

@@ -31,11 +31,15 @@ enum Outside {
 }
 
 impl End {
-    /// Ends a call after `limit`. Open-ended calls also pass `stop`, and `leader` if they require a leader.
+    /// Ends a call after `limit`. Open-ended calls also pass `stop`, and streams that require a leader pass `leader`.
     pub fn new(limit: Option<Duration>, stop: Option<watch::Receiver<bool>>, leader: Option<Leader>) -> End {
         let late = limit.map(|limit| Box::pin(sleep(limit)));
         let outside = match (stop, leader) {
-            (None, _) => Outside::Nothing,
+            (None, None) => Outside::Nothing,
+            (None, Some((known, timeout))) => Outside::Waiting(Box::pin(async move {
+                no_leader_for(known, timeout).await;
+                api::Error::NoLeader
+            })),
             (Some(stop), None) => Outside::Stop(stop),
             (Some(stop), leader) => Outside::Waiting(Box::pin(must_end(stop, leader))),
         };
@@ -117,12 +121,14 @@ mod tests {
         let (leader, known) = watch::channel(true);
         let second = Duration::from_secs(1);
         let begin = tokio::time::Instant::now();
+        let finite = tokio::spawn(end(End::new(Some(60 * second), None, Some((known.clone(), 3 * second)))));
         let wanting = tokio::spawn(end(End::new(None, Some(stopped.clone()), Some((known, 3 * second)))));
         let indifferent = tokio::spawn(end(End::new(None, Some(stopped), None)));
         for known in [false, true, false] {
             tokio::time::sleep(2 * second).await;
             leader.send_replace(known);
         }
+        assert_eq!(finite.await.unwrap().message(), "etcdserver: no leader");
         assert_eq!(wanting.await.unwrap().message(), "etcdserver: no leader");
         assert_eq!(begin.elapsed().as_secs(), 6 + 3, "a leader in between starts the count again");
         stop.send_replace(true);

@@ -55,6 +55,7 @@ pub use dispatch::{bare_token, deadline};
 pub use footprint::watcher_footprint;
 pub use plain::{Offer, Web};
 pub use relay::{Answering, Metered, Relay, relay};
+pub use responses::{StreamStep, Unsent};
 pub use secrets::{command_line, shown};
 pub use secure::{Guard, Security};
 pub use serve::{Connection, Limits, Listener, Places, accept, serve};

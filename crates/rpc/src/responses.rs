@@ -1,18 +1,22 @@
-//! Bounds the memory of unary responses that clients have not read yet.
+//! Bounds the memory of responses that clients have not read yet.
 //!
 //! A few bytes of request can ask for megabytes of response, any number of times. Refusing such reads would hurt clients
 //! that merely list a lot at once, so they are delayed instead: the result is discarded, and the read is repeated later.
 //!
 //! * Above [`SOFT_LIMIT`] unsent bytes, each connection gets one read response at a time.
-//! * Above [`HARD_LIMIT`], responses of more than [`LARGE`] bytes wait until memory is freed. While one waits, connections
-//!   that hold responses and have stopped reading are closed.
+//! * Above [`HARD_LIMIT`], responses of more than [`LARGE`] bytes wait until memory is freed, unless their host holds
+//!   little. While one waits, connections that hold responses and have stopped reading are closed.
 //!
-//! Responses to writes count too, but are never delayed, because a write cannot be repeated.
+//! These rules apply to Range, read-only Txn and each step of a RangeStream. Other responses, such as the result of a write,
+//! cannot be produced again. They count against [`UNDELAYED`], and a connection that exceeds its share of it is closed.
 
-use crate::budget::{Budget, Claim, EXEMPT, Owner};
+use crate::budget::{Budget, Claim, EXEMPT, Owner, guarded};
+use crate::services::status;
+use bytes::Bytes;
 use std::time::Duration;
-use tokio::sync::{Mutex, MutexGuard, Notify, OwnedMutexGuard};
+use tokio::sync::{Mutex, MutexGuard, Notify, OwnedMutexGuard, Semaphore, SemaphorePermit};
 use tokio::time::timeout;
+use tonic::Status;
 
 const SOFT_LIMIT: usize = 512 << 20;
 const HARD_LIMIT: usize = 1 << 30;
@@ -22,6 +26,15 @@ const LARGE: usize = 2 << 20;
 const STALL_TIME: Duration = Duration::from_secs(2);
 const STALL_BYTES: u64 = 256 << 10;
 
+/// A host that holds fewer bytes than this does not wait for other hosts.
+const HOST_MIN: usize = 64 << 20;
+/// Size in bytes up to which a response is not counted in [`UNDELAYED`]. It equals the send buffer of a stream.
+const UNDELAYED_EXEMPT: usize = 128 << 10;
+
+/// Larger than [`HARD_LIMIT`], because the chunks of a RangeStream count here too and should be delayed first.
+static UNDELAYED: Budget = Budget::new(HARD_LIMIT / 2 * 3);
+/// Limits the RangeStream steps that are being read, because their size is not known yet.
+static STREAM_STEPS: Semaphore = Semaphore::const_new(16);
 /// Only counts, because the limits are applied in this module.
 static UNSENT: Budget = Budget::new(usize::MAX);
 /// Notified when a response is released.
@@ -30,21 +43,22 @@ static RELEASED: Notify = Notify::const_new();
 static LARGE_READS: Mutex<()> = Mutex::const_new(());
 
 /// Counts a response as unsent until it is dropped.
-pub(crate) struct Unsent {
+#[derive(Debug)]
+pub struct Unsent {
     claim: Claim,
     _permit: Option<OwnedMutexGuard<()>>,
 }
 
 impl Unsent {
     /// Counts a response of `bytes` bytes regardless of the limits.
-    pub fn new(owner: &Owner, bytes: usize, permit: Option<OwnedMutexGuard<()>>) -> Unsent {
+    pub(crate) fn new(owner: &Owner, bytes: usize, permit: Option<OwnedMutexGuard<()>>) -> Unsent {
         let mut claim = Claim::new(owner);
         claim.hold_in(&UNSENT, bytes).expect("the budget has no limit");
         Unsent { claim, _permit: permit }
     }
 
     /// Returns whether a response of `bytes` bytes is large enough to be counted.
-    pub fn counts(bytes: usize) -> bool {
+    pub(crate) fn counts(bytes: usize) -> bool {
         bytes > EXEMPT
     }
 }
@@ -56,10 +70,61 @@ impl Drop for Unsent {
     }
 }
 
+/// Counts a response that cannot be delayed, until the returned bytes are dropped.
+///
+/// # Errors
+/// Closes the connection if it holds too much. The error is a timeout, because a write may have taken effect.
+pub(crate) fn undelayed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
+    if data.len() <= UNDELAYED_EXEMPT {
+        return Ok(data);
+    }
+    let mut claim = Claim::new(owner);
+    if claim.hold_in(&UNDELAYED, data.len().min(HARD_LIMIT)).is_err() {
+        owner.evict();
+        return Err(status(&api::Error::Timeout));
+    }
+    Ok(guarded(data, claim))
+}
+
+/// Permission to read the next step of a RangeStream.
+#[derive(Debug)]
+pub struct StreamStep {
+    unsent: Unsent,
+    _permit: Option<SemaphorePermit<'static>>,
+    _exclusive: Option<MutexGuard<'static, ()>>,
+}
+
+impl StreamStep {
+    /// Waits until there is memory for a step.
+    ///
+    /// Other clients queue behind this future and its result, so it must run in a task that does not wait for a client.
+    pub async fn acquire(owner: &Owner) -> StreamStep {
+        let permit = STREAM_STEPS.acquire().await.ok();
+        if let Some(unsent) = try_admit(owner, LARGE + 1) {
+            return StreamStep { unsent, _permit: permit, _exclusive: None };
+        }
+        drop(permit);
+        let (turn, exclusive) = wait(owner, LARGE + 1).await;
+        StreamStep { unsent: Unsent::new(owner, LARGE, Some(turn)), _permit: None, _exclusive: exclusive }
+    }
+
+    /// Counts the `bytes` that the step has read, until the result is dropped.
+    pub fn finish(mut self, bytes: usize) -> Unsent {
+        self.unsent.claim.hold_in(&UNSENT, bytes).expect("the budget has no limit");
+        RELEASED.notify_one();
+        self.unsent
+    }
+}
+
+/// Returns whether [`HARD_LIMIT`] applies to a response of `bytes` bytes.
+fn is_limited(owner: &Owner, bytes: usize) -> bool {
+    bytes > LARGE && UNSENT.held_by_host(owner) >= HOST_MIN
+}
+
 /// Counts a read response of `bytes` bytes. Returns `None` if the read must be delayed.
 pub(crate) fn try_admit(owner: &Owner, bytes: usize) -> Option<Unsent> {
     let unsent = UNSENT.total();
-    if bytes > LARGE && unsent > HARD_LIMIT {
+    if unsent > HARD_LIMIT && is_limited(owner, bytes) {
         return None;
     }
     let permit = if unsent > SOFT_LIMIT { Some(owner.delayed_reads().try_lock_owned().ok()?) } else { None };
@@ -71,7 +136,7 @@ pub(crate) fn try_admit(owner: &Owner, bytes: usize) -> Option<Unsent> {
 /// The caller passes the first guard to [`Unsent::new`], and holds the second until then.
 pub(crate) async fn wait(owner: &Owner, bytes: usize) -> (OwnedMutexGuard<()>, Option<MutexGuard<'static, ()>>) {
     let permit = owner.delayed_reads().lock_owned().await;
-    if bytes <= LARGE {
+    if !is_limited(owner, bytes) {
         return (permit, None);
     }
     let guard = LARGE_READS.lock().await;

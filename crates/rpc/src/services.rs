@@ -61,7 +61,7 @@ impl<M: Member> Services<M> {
             }
             status(&e)
         };
-        Streamed::body(self.0.range_stream(caller, request).map_err(failed), terms)
+        Streamed::body(self.0.range_stream(caller, request, terms.claim.owner().clone()).map_err(failed), terms)
     }
 
     pub fn snapshot(&self, caller: Caller, _: pb::SnapshotRequest, terms: Terms) -> Body {

@@ -73,7 +73,7 @@ impl Member for Nobody {
         answer
     }
 
-    fn range_stream(&self, _: Caller, _: pb::RangeRequest) -> Pieces<pb::RangeStreamResponse> {
+    fn range_stream(&self, _: Caller, _: pb::RangeRequest, _: rpc::Owner) -> Pieces<pb::RangeStreamResponse> {
         Box::pin(futures_util::stream::iter([Err(api::Error::Stopped)]))
     }
 

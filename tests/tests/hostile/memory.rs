@@ -5,7 +5,7 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use oxetcd_tests::ask;
 use oxetcd_tests::frames::{
-    DATA, GOAWAY, HEADERS, RST_STREAM, RawConnection, call, frame, message_frames, stream_window,
+    DATA, GOAWAY, HEADERS, Outcome, RST_STREAM, RawConnection, call, frame, message_frames, stream_window,
 };
 use oxetcd_tests::places::our_etcd;
 use oxetcd_tests::process::{Launch, Server};
@@ -136,6 +136,47 @@ async fn unread_responses_on_many_connections_take_bounded_memory() {
     let _connections: Vec<_> = (0..40).map(stalled).collect();
     let peak_mib = server.memory_peak_kib() >> 10;
     assert!(peak_mib < 2 * BUDGET_MIB as u64, "2560 MiB of responses made the member grow to {peak_mib} MiB");
+}
+
+/// Sends 400 requests with responses of 8 MiB each on a connection that does not read. Returns the server and that connection.
+async fn flood_unread(folder: &TempDir, path: &str, request: &[u8]) -> (Server, RawConnection) {
+    let server = Launch::new(&our_etcd(), &folder.join("data")).start();
+    let wire = Wire::connect(&server.client_url()).await;
+    for n in 0..8 {
+        let put = ask::put(&format!("k{n}"), &"v".repeat(1 << 20));
+        let _: pb::PutResponse = wire.unary(ask::PUT, &put).await.expect("a put");
+    }
+    let request = |n| [call(2 * n + 1, path, &[]), message_frames(2 * n + 1, false, request, true)].concat();
+    let mut connection = RawConnection::open(&server.client_address());
+    connection.send(&[stream_window(1), (0..400).flat_map(request).collect()].concat());
+    (server, connection)
+}
+
+#[tokio::test]
+async fn unread_range_streams_are_delayed_instead_of_piling_up() {
+    let folder = TempDir::new("unread-range-streams");
+    let request = ask::everything().encode_to_vec();
+    let (server, mut stalled) = flood_unread(&folder, ask::RANGE_STREAM, &request).await;
+    for _ in 0..40 {
+        stalled.until(|frame| frame.kind == DATA);
+    }
+    // This stream queues behind all of the unread ones.
+    let mut other = RawConnection::open(&server.client_address());
+    other.send(&[call(1, ask::RANGE_STREAM, &[]), message_frames(1, false, &request, true)].concat());
+    assert_eq!(other.outcome(1), Outcome::Served);
+    assert_within_budget(&server);
+}
+
+#[tokio::test]
+async fn a_connection_that_does_not_read_large_write_responses_is_closed() {
+    use pb::request_op::Request::{RequestPut, RequestRange};
+    let folder = TempDir::new("unread-writes");
+    let ops = [RequestPut(ask::put("a", "b")), RequestRange(ask::everything())];
+    let txn = ask::txn(vec![], ops.map(|op| pb::RequestOp { request: Some(op) }).into(), vec![]);
+    let (server, mut stalled) = flood_unread(&folder, ask::TXN, &txn.encode_to_vec()).await;
+    let begun = std::iter::from_fn(|| stalled.receive()).filter(|frame| frame.kind == DATA).take(400).count();
+    assert!(begun < 200, "{begun} responses were kept");
+    assert_serves(&server, "unread write responses").await;
 }
 
 /// Each stream repeats a 4,000-byte field of the dynamic table 1,000 times.

@@ -208,10 +208,15 @@ impl rpc::Member for Door {
         answer
     }
 
-    fn range_stream(&self, caller: Caller, request: pb::RangeRequest) -> Pieces<pb::RangeStreamResponse> {
+    fn range_stream(
+        &self,
+        caller: Caller,
+        request: pb::RangeRequest,
+        owner: rpc::Owner,
+    ) -> Pieces<pb::RangeStreamResponse> {
         let (out, admitted) = oneshot::channel();
         self.admit(caller, Ticket::Chunks { out, home: self.home }, Request::Range(request.clone()));
-        streams::range(self.shared.clone(), self.readers.clone(), admitted, request)
+        streams::range(self.shared.clone(), self.readers.clone(), admitted, request, owner)
     }
 
     fn snapshot(&self, caller: Caller) -> Pieces<pb::SnapshotResponse> {

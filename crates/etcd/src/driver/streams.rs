@@ -15,13 +15,14 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use futures_util::{TryFutureExt as _, TryStreamExt as _, stream};
 use prost::Message as _;
-use rpc::{Pieces, metrics};
+use rpc::{Owner, Pieces, StreamStep, Unsent, metrics};
 use server::{Fatal, Request, Who, access};
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
 use std::time::Instant;
 use store::{Applied, Pace, RangeStream};
 use tokio::sync::oneshot;
+use tokio::task::JoinSet;
 
 /// A step of a RangeStream ends once it has read this many bytes. The first chunks are small, and would otherwise each cost
 /// a round trip to a reader thread.
@@ -37,6 +38,7 @@ pub fn range(
     readers: Readers,
     admitted: oneshot::Receiver<Result<Who, api::Error>>,
     request: pb::RangeRequest,
+    owner: Owner,
 ) -> Pieces<pb::RangeStreamResponse> {
     let start = async move {
         let who = admitted.await.unwrap_or(Err(api::Error::Stopped))?;
@@ -46,11 +48,17 @@ pub fn range(
         access::check_read(&who, &request, &applied)?;
         failpoint::point!("beforeRangeStreamChunk");
         let first = cursor.quick_chunk(&applied).transpose().map_err(client_error)?;
-        let rest = (!cursor.is_done()).then(|| RangeReader { shared, who: who.long_lived(), request, cursor });
-        let rest = stream::try_unfold((readers, rest), |(readers, reader)| async move {
+        let rest = (!cursor.is_done()).then(|| RangeReader { shared, who: who.long_lived(), request, cursor, owner });
+        let rest = stream::try_unfold((readers, rest, None), |(readers, reader, unsent)| async move {
+            // The transport has taken the chunks of the previous step.
+            drop::<Option<Unsent>>(unsent);
             let Some(reader) = reader else { return Ok(None) };
-            let (chunks, reader) = readers.range_step(move |pace| reader.step(pace)).await?;
-            Ok::<_, api::Error>(Some((stream::iter(chunks.into_iter().map(Ok)), (readers, reader))))
+            // Dropping the set cancels the task.
+            let mut task = JoinSet::new();
+            task.spawn(reader.step_when_memory_allows(readers.clone()));
+            let Some(Ok(step)) = task.join_next().await else { return Err(api::Error::Stopped) };
+            let (chunks, reader, unsent) = step?;
+            Ok(Some((stream::iter(chunks.into_iter().map(Ok)), (readers, reader, Some(unsent)))))
         });
         Ok(futures_util::StreamExt::chain(stream::iter(first.map(Ok)), rest.try_flatten()))
     };
@@ -64,9 +72,20 @@ struct RangeReader {
     /// The original request, for permission checks.
     request: Request,
     cursor: RangeStream,
+    owner: Owner,
 }
 
 impl RangeReader {
+    async fn step_when_memory_allows(
+        self,
+        readers: Readers,
+    ) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>, Unsent), api::Error> {
+        let permit = StreamStep::acquire(&self.owner).await;
+        let (chunks, reader) = readers.range_step(move |pace| self.step(pace)).await?;
+        let unsent = permit.finish(chunks.iter().map(pb::RangeResponse::encoded_len).sum());
+        Ok((chunks, reader, unsent))
+    }
+
     /// Reads the next chunks, and returns the reader too unless they were the last.
     fn step(mut self, pace: Pace<'_>) -> Result<(Vec<pb::RangeResponse>, Option<RangeReader>), api::Error> {
         let (mut chunks, mut bytes) = (Vec::new(), 0);

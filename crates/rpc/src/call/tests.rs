@@ -58,7 +58,7 @@ impl Member for Fake {
         answer
     }
 
-    fn range_stream(&self, _: Caller, _: pb::RangeRequest) -> Pieces<pb::RangeStreamResponse> {
+    fn range_stream(&self, _: Caller, _: pb::RangeRequest, _: crate::Owner) -> Pieces<pb::RangeStreamResponse> {
         Box::pin(futures_util::stream::empty())
     }
 

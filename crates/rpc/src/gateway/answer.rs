@@ -3,7 +3,9 @@
 use super::error::{JSON, line, refused, refused_stream};
 use super::json::{encode_answer, escape_html};
 use crate::answers::{Body, Flow};
+use crate::budget::{Owner, guarded};
 use crate::messages::PREFIX;
+use crate::responses::{self, Unsent};
 use bytes::{Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
@@ -67,7 +69,7 @@ impl Replies {
 }
 
 /// The answer of a call with one message.
-pub(crate) async fn unary(kind: MessageDescriptor, response: Response<Body>) -> Response<Body> {
+pub(crate) async fn unary(owner: &Owner, kind: MessageDescriptor, response: Response<Body>) -> Response<Body> {
     let mut replies = Replies::new(response);
     let mut message = Bytes::new();
     while let Some(reply) = replies.next().await {
@@ -78,13 +80,14 @@ pub(crate) async fn unary(kind: MessageDescriptor, response: Response<Body>) -> 
         }
     }
     let large = message.len() > HERE_MAX;
+    let unsent = Unsent::new(owner, message.len() * 2, None);
     let encode = move || {
         let mut out = Vec::with_capacity(message.len() * 2);
-        encode_answer(&kind, &message, &mut out).map(|()| out)
+        encode_answer(&kind, &message, &mut out).map(|()| guarded(out.into(), unsent))
     };
     let json = if large { elsewhere(encode).await } else { encode() };
     match json {
-        Ok(json) => with_metadata(well(Body::Text(json.into()))),
+        Ok(json) => with_metadata(well(Body::Text(json))),
         Err(why) => refused(&Status::internal(why)),
     }
 }
@@ -97,13 +100,13 @@ pub(crate) async fn elsewhere<T: Send + 'static>(
 }
 
 /// The answer of a call with a stream of messages. It begins with the first of them, as grpc-gateway's.
-pub(crate) async fn stream(kind: MessageDescriptor, response: Response<Body>) -> Response<Body> {
+pub(crate) async fn stream(owner: &Owner, kind: MessageDescriptor, response: Response<Body>) -> Response<Body> {
     let mut replies = Replies::new(response);
     match replies.next().await {
         None => Response::new(Body::Empty),
         Some(Err(why)) => refused_stream(&why),
         Some(Ok(first)) => {
-            let lines = Lines { first: Some(first), replies, kind, over: false };
+            let lines = Lines { first: Some(first), replies, kind, owner: owner.clone(), over: false };
             with_metadata(well(Body::Stream(Box::new(lines))))
         }
     }
@@ -126,16 +129,17 @@ struct Lines {
     first: Option<Bytes>,
     replies: Replies,
     kind: MessageDescriptor,
+    owner: Owner,
     over: bool,
 }
 
 impl Lines {
-    fn line(&self, message: &[u8]) -> Result<Vec<u8>, Status> {
+    fn line(&self, message: &[u8]) -> Result<Bytes, Status> {
         let mut out = Vec::with_capacity(message.len() * 2);
         out.extend_from_slice(b"{\"result\":");
         encode_answer(&self.kind, message, &mut out).map_err(Status::internal)?;
         out.extend_from_slice(b"}\n");
-        Ok(escape_html(out))
+        responses::undelayed(&self.owner, escape_html(out).into())
     }
 }
 
@@ -155,7 +159,7 @@ impl Flow for Lines {
         let outcome = reply.map(|reply| reply.and_then(|message| self.line(&message)));
         self.over = !matches!(outcome, Some(Ok(_)));
         Poll::Ready(match outcome {
-            Some(Ok(json)) => Some(Frame::data(json.into())),
+            Some(Ok(json)) => Some(Frame::data(json)),
             Some(Err(why)) => Some(Frame::data(line(&why).into())),
             None => None,
         })

@@ -101,8 +101,8 @@ pub(crate) async fn serve<M: Member>(port: Arc<Port<M>>, asked: Asked, mut sourc
         Err(never) => match never {},
     };
     match method.kind.is_stream() {
-        true => answer::stream(output, response).await,
-        false => answer::unary(output, response).await,
+        true => answer::stream(&asked.visitor.owner, output, response).await,
+        false => answer::unary(&asked.visitor.owner, output, response).await,
     }
 }
 
