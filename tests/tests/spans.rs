@@ -116,7 +116,7 @@ impl Collector {
         launch
     }
 
-    /// Waits until there are so many spans of calls.
+    /// Waits until the given number of call spans has arrived.
     async fn calls(&mut self, count: usize) -> &[Seen] {
         while self.spans.len() < count {
             let next = tokio::time::timeout(PATIENCE, self.exports.recv()).await;

@@ -31,10 +31,11 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::Status;
 
@@ -69,6 +70,7 @@ struct OwnerState {
     /// Bytes written to the connection.
     sent: AtomicU64,
     delayed_reads: Arc<tokio::sync::Mutex<()>>,
+    lease_lists: OnceLock<Arc<Semaphore>>,
 }
 
 impl Owner {
@@ -130,6 +132,12 @@ impl Owner {
     /// Returns the lock that limits the connection to one read response at a time while memory is short.
     pub(crate) fn delayed_reads(&self) -> Arc<tokio::sync::Mutex<()>> {
         self.0.delayed_reads.clone()
+    }
+
+    /// Returns the semaphore that limits the connection's concurrent calls of LeaseLeases, and of LeaseTimeToLive with keys.
+    /// The member builds their responses for a whole batch of requests before any of them can be counted.
+    pub(crate) fn lease_lists(&self) -> Arc<Semaphore> {
+        self.0.lease_lists.get_or_init(|| Arc::new(Semaphore::new(32))).clone()
     }
 
     fn is_evicted(&self) -> bool {

@@ -255,7 +255,11 @@ impl<M: Member> Working<M> {
                 let request = (asked.decode)(message).map_err(|e| malformed(&e))?;
                 self.asked = kind_of(&request);
                 let reader = matches!(self.asked, Some(Kinds::Range | Kinds::ReadonlyTxn)).then(|| caller.clone());
-                Step::Asked(services.call(caller, request), reader)
+                match request {
+                    server::Request::LeaseTimeToLive(r) if r.keys => self.list_leases(caller, request),
+                    server::Request::LeaseLeases(_) => self.list_leases(caller, request),
+                    _ => Step::Asked(services.call(caller, request), reader),
+                }
             }
             Kind::Served(serve) => {
                 Step::Served(serve(services, caller, message, self.gzip).map_err(|e| malformed(&e))?)
@@ -269,6 +273,22 @@ impl<M: Member> Working<M> {
             Kind::Both(_) => return Err(Status::internal("a stream of requests has no first one")),
         };
         Ok(None)
+    }
+
+    /// Serves a request within the limit of [`crate::Owner::lease_lists`].
+    fn list_leases(&self, caller: Caller, request: server::Request) -> Step {
+        let (services, method, gzip) = (self.port.services.clone(), self.method, self.gzip);
+        let permits = self.messages.owner().lease_lists();
+        Step::Served(Box::pin(async move {
+            let permit = permits.acquire_owned().await;
+            // The task keeps the permit if the call is canceled, because the member builds the response anyway.
+            let task = tokio::spawn(async move { (services.ask(caller, request).await, permit) });
+            let (response, _permit) = task.await.map_err(|_| status(&api::Error::Stopped))?;
+            match encode(method, response, gzip)? {
+                Body::Message(Some(framed)) => Ok(framed),
+                _ => Err(Status::internal("a lease response must be a single message")),
+            }
+        }))
     }
 
     fn yield_after(&self, bytes: usize) {

@@ -3,12 +3,13 @@
 //! A few bytes of request can ask for megabytes of response, any number of times. Refusing such reads would hurt clients
 //! that merely list a lot at once, so they are delayed instead: the result is discarded, and the read is repeated later.
 //!
-//! * Above [`SOFT_LIMIT`] unsent bytes, each connection gets one read response at a time.
+//! * Above [`SOFT_LIMIT`] unsent bytes, each connection gets one response of more than [`EXEMPT`] bytes at a time.
 //! * Above [`HARD_LIMIT`], responses of more than [`LARGE`] bytes wait until memory is freed, unless their host holds
 //!   little. While one waits, connections that hold responses and have stopped reading are closed.
 //!
 //! These rules apply to Range, read-only Txn and each step of a RangeStream. Other responses, such as the result of a write,
-//! cannot be produced again. They count against [`UNDELAYED`], and a connection that exceeds its share of it is closed.
+//! cannot be produced again. Large ones count against [`UNDELAYED`]. When that budget is exhausted, a connection that
+//! exceeds its fair share is closed.
 
 use crate::budget::{Budget, Claim, EXEMPT, Owner, guarded};
 use crate::services::status;
@@ -35,7 +36,7 @@ const UNDELAYED_EXEMPT: usize = 128 << 10;
 static UNDELAYED: Budget = Budget::new(HARD_LIMIT / 2 * 3);
 /// Limits the RangeStream steps that are being read, because their size is not known yet.
 static STREAM_STEPS: Semaphore = Semaphore::const_new(16);
-/// Only counts, because the limits are applied in this module.
+/// Tracks unsent read responses. It never refuses a claim; the functions below compare its total with the limits.
 static UNSENT: Budget = Budget::new(usize::MAX);
 /// Notified when a response is released.
 static RELEASED: Notify = Notify::const_new();
@@ -73,7 +74,8 @@ impl Drop for Unsent {
 /// Counts a response that cannot be delayed, until the returned bytes are dropped.
 ///
 /// # Errors
-/// Closes the connection if it holds too much. The error is a timeout, because a write may have taken effect.
+/// Closes the connection if it holds too much. The error is `request timed out`, so that a client that still receives
+/// it treats the outcome of its write as unknown.
 pub(crate) fn undelayed(owner: &Owner, data: Bytes) -> Result<Bytes, Status> {
     if data.len() <= UNDELAYED_EXEMPT {
         return Ok(data);

@@ -142,11 +142,13 @@ async fn unread_responses_on_many_connections_take_bounded_memory() {
 async fn flood_unread(folder: &TempDir, path: &str, request: &[u8]) -> (Server, RawConnection) {
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let wire = Wire::connect(&server.client_url()).await;
+    let grant = pb::LeaseGrantRequest { ttl: 3600, id: 1 };
+    let _: pb::LeaseGrantResponse = wire.unary(ask::GRANT, &grant).await.expect("a lease");
     for n in 0..8 {
-        let put = ask::put(&format!("k{n}"), &"v".repeat(1 << 20));
+        let put = pb::PutRequest { lease: 1, ..ask::put(&n.to_string().repeat(1 << 20), "v") };
         let _: pb::PutResponse = wire.unary(ask::PUT, &put).await.expect("a put");
     }
-    let request = |n| [call(2 * n + 1, path, &[]), message_frames(2 * n + 1, false, request, true)].concat();
+    let request = |n: u32| [call(2 * n + 1, path, &[]), message_frames(2 * n + 1, false, request, true)].concat();
     let mut connection = RawConnection::open(&server.client_address());
     connection.send(&[stream_window(1), (0..400).flat_map(request).collect()].concat());
     (server, connection)
@@ -177,6 +179,16 @@ async fn a_connection_that_does_not_read_large_write_responses_is_closed() {
     let begun = std::iter::from_fn(|| stalled.receive()).filter(|frame| frame.kind == DATA).take(400).count();
     assert!(begun < 200, "{begun} responses were kept");
     assert_serves(&server, "unread write responses").await;
+}
+
+#[tokio::test]
+async fn unread_lists_of_lease_keys_take_bounded_memory() {
+    let folder = TempDir::new("unread-lease-keys");
+    let request = pb::LeaseTimeToLiveRequest { id: 1, keys: true }.encode_to_vec();
+    let (server, mut stalled) = flood_unread(&folder, ask::TIME_TO_LIVE, &request).await;
+    std::iter::from_fn(|| stalled.receive()).filter(|frame| frame.kind == DATA).nth(399);
+    let peak_mib = server.memory_peak_kib() >> 10;
+    assert!(peak_mib < 2800, "3200 MiB of responses made the member grow to {peak_mib} MiB");
 }
 
 /// Each stream repeats a 4,000-byte field of the dynamic table 1,000 times.

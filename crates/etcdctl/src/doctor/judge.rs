@@ -103,7 +103,7 @@ fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
 const QUORUM_CURE: &str = "start the members that are down; only if they are gone for good, stop all remaining members and pass all \
                            their data directories to etcdutl recover, which picks the newest";
 
-/// Finds two groups with one cluster ID that each have a leader, and of which one does not count the other's as a member.
+/// Finds two groups with the same cluster ID and different leaders, where one group does not list the other group's leader.
 fn split_brain(seen: &Examined) -> Option<Finding> {
     let led = || states(seen).filter(|(_, state)| state.members.iter().any(|member| member.id == state.leader));
     let is_split = |a: &State, b: &State| a.cluster == b.cluster && a.members.iter().all(|m| m.id != b.leader);

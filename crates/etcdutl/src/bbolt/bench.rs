@@ -1,4 +1,4 @@
-//! `bench`: how fast the page store writes and reads keys.
+//! `bench`: how fast the backend writes and reads keys.
 
 use super::print;
 use crate::file;

@@ -118,7 +118,7 @@ fn requests_wait_for_a_leader_unless_they_are_canceled() {
     let early = world.ask(leader, put("early"));
     world.pass(4 * TICK_MS * ELECTION_TICKS);
     assert!(world.node(leader).member.is_leaderless());
-    let waiting = [put("k"), range("k", false)].map(|request| world.ask(leader, request));
+    let [write, read] = [put("k"), range("k", false)].map(|request| world.ask(leader, request));
     let update = Request::MemberUpdate(pb::MemberUpdateRequest { id: leader, peer_ur_ls: url(9) });
     let canceled = [put("canceled"), range("k", false), update].map(|request| world.ask(leader, request));
     world.node(leader).member.drop_canceled(|ticket| canceled.contains(ticket));
@@ -128,8 +128,9 @@ fn requests_wait_for_a_leader_unless_they_are_canceled() {
     world.cut.clear();
     world.leader();
     world.pass(8000);
-    assert!(waiting.iter().all(|ticket| world.answers[ticket].is_ok()), "{:?}", world.answers);
-    assert!(matches!(world.answer(leader, range("canceled", false)), Ok(Response::Range(r)) if r.count == 0));
+    assert!(world.answers[&write].is_ok() && world.reads.contains_key(&read), "{:?}", world.answers);
+    let delete = Request::DeleteRange(pb::DeleteRangeRequest { key: "canceled".into(), ..Default::default() });
+    assert!(matches!(world.answer(leader, delete), Ok(Response::DeleteRange(r)) if r.deleted == 0));
     assert!(world.node(leader).member.applied().members().iter().all(|m| m.peer_ur_ls != url(9)));
     // It was committed, or another log won and its time was over.
     assert!(
@@ -355,7 +356,7 @@ fn a_leader_that_died_is_removed_while_the_others_elect() {
     world.pass(500);
     let answer = world.answers.remove(&ticket);
     assert!(matches!(&answer, Some(Ok(Response::MemberRemove(r))) if r.members.len() == 2), "{answer:?}");
-    // Without a quorum, a change times out. It does not keep the next one from waiting.
+    // Without a quorum, a change times out. The next change is then queued too, instead of being refused.
     let last = world.leader();
     world.cut.extend([1, 2, 3].into_iter().filter(|id| *id != last));
     for _ in 0..4 * ELECTION_TICKS {
