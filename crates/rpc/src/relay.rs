@@ -55,7 +55,11 @@ struct MeteredState {
 
 impl Metered {
     /// Wraps the body of `request`. A message may have `limit` bytes. A unary body ends after its first message.
-    pub fn wrap(request: Request<tonic::body::Body>, limit: usize, is_unary: bool) -> Request<Metered> {
+    pub fn wrap(mut request: Request<tonic::body::Body>, limit: usize, is_unary: bool) -> Request<Metered> {
+        // grpc-go treats an empty encoding as none, but tonic rejects it.
+        if request.headers().get("grpc-encoding").is_some_and(|value| value.is_empty()) {
+            request.headers_mut().remove("grpc-encoding");
+        }
         let gzip = request.headers().get("grpc-encoding").is_some_and(|value| value == "gzip");
         let method = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
         let owner = Owner::of(&request);

@@ -166,6 +166,9 @@ async fn unread_range_streams_are_delayed_instead_of_piling_up() {
     let mut other = RawConnection::open(&server.client_address());
     other.send(&[call(1, ask::RANGE_STREAM, &[]), message_frames(1, false, &request, true)].concat());
     assert_eq!(other.outcome(1), Outcome::Served);
+    // This call runs after the connection's thread has encoded every chunk that was read.
+    stalled.send(&[call(1001, ask::RANGE, &[]), message_frames(1001, false, &[], true)].concat());
+    stalled.until(|frame| frame.stream == 1001);
     assert_within_budget(&server);
 }
 
