@@ -162,13 +162,22 @@ async fn unread_range_streams_are_delayed_instead_of_piling_up() {
     for _ in 0..40 {
         stalled.until(|frame| frame.kind == DATA);
     }
-    // This stream queues behind all of the unread ones.
     let mut other = RawConnection::open(&server.client_address());
     other.send(&[call(1, ask::RANGE_STREAM, &[]), message_frames(1, false, &request, true)].concat());
     assert_eq!(other.outcome(1), Outcome::Served);
-    // This call runs after the connection's thread has encoded every chunk that was read.
-    stalled.send(&[call(1001, ask::RANGE, &[]), message_frames(1001, false, &[], true)].concat());
-    stalled.until(|frame| frame.stream == 1001);
+    // The delayed streams complete once their client reads. Together they need more than one connection window.
+    stalled.send(&stream_window(RawConnection::WINDOW_MAX));
+    let (mut ended, mut bytes, mut granted) = (0, 0, 0);
+    while ended < 400 {
+        let received = stalled.until(|_| true);
+        ended += u32::from(received.ends_stream());
+        bytes += if received.kind == DATA { received.payload.len() } else { 0 };
+        if bytes - granted >= 1 << 30 {
+            granted += 1 << 30;
+            stalled.send(&frame(8, 0, 0, &(1_u32 << 30).to_be_bytes()));
+        }
+    }
+    assert!(bytes > 3200 << 20, "only {bytes} bytes were sent");
     assert_within_budget(&server);
 }
 
