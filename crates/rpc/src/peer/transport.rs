@@ -119,7 +119,8 @@ pub(crate) struct Peer {
     pub link: Arc<Link>,
     app: Arc<Writer>,
     message: Arc<Writer>,
-    pipeline: mpsc::Sender<Message>,
+    /// Posts the messages that find no stream.
+    remote: Remote,
     /// The database image that was sent last.
     snapshot: Mutex<Option<snapshot::Transfer>>,
     _tasks: Tasks,
@@ -138,20 +139,16 @@ type Lost = (u64, bool);
 // ---- one member's queues ---------------------------------------------------------------------------------------
 
 impl Peer {
-    fn start(shared: &Arc<Shared>, id: u64, urls: Vec<Url>) -> Peer {
-        let link = Link::new(shared.clone(), id, urls);
-        let (pipeline, queue) = mpsc::channel(pipeline::QUEUE);
+    fn start(shared: &Arc<Shared>, remote: Remote) -> Peer {
+        let link = remote.link.clone();
         let mut tasks = Tasks::default();
-        for task in pipeline::start(&link, queue) {
-            tasks.0.push(shared.spawn(task));
-        }
         for kind in Kind::ALL {
             tasks.0.push(shared.spawn(reader::run(link.clone(), kind)));
         }
         for round_tripper in probe::ROUND_TRIPPERS {
             tasks.0.push(shared.spawn(probe::run(link.clone(), round_tripper)));
         }
-        Peer { link, app: Arc::default(), message: Arc::default(), pipeline, snapshot: Mutex::default(), _tasks: tasks }
+        Peer { link, app: Arc::default(), message: Arc::default(), remote, snapshot: Mutex::default(), _tasks: tasks }
     }
 
     pub fn writer(&self, kind: Kind) -> &Arc<Writer> {
@@ -176,7 +173,7 @@ impl Peer {
                 Offered::Nobody(back) => message = back,
             }
         }
-        self.pipeline.try_send(message).is_ok()
+        self.remote.pipeline.try_send(message).is_ok()
     }
 
     /// Whether none that counts is on its way already.
@@ -194,7 +191,6 @@ impl Drop for Peer {
     fn drop(&mut self) {
         self.app.close();
         self.message.close();
-        self.link.forget();
     }
 }
 
@@ -399,8 +395,10 @@ impl Transport {
         if table.stopped || table.peers.contains_key(&id) {
             return Ok(());
         }
-        table.remotes.remove(&id);
-        table.peers.insert(id, Arc::new(Peer::start(&self.shared, id, parsed)));
+        // Keep the pipeline of a known remote, because a joining member's first proposal may still be in it.
+        let remote = table.remotes.remove(&id).unwrap_or_else(|| Remote::start(&self.shared, id, parsed.clone()));
+        remote.link.picker.update(parsed);
+        table.peers.insert(id, Arc::new(Peer::start(&self.shared, remote)));
         tracing::info!(local_member_id = self.shared.local_id(), remote_peer_id = hex(id), remote_peer_urls = ?urls, "added remote peer");
         Ok(())
     }

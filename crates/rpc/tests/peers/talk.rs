@@ -29,6 +29,15 @@ fn messages_go_by_post_until_the_streams_stand() {
 }
 
 #[test]
+fn posts_in_flight_survive_when_a_remote_becomes_a_peer() {
+    let (a, b) = (Node::start(0xa), Node::start(0xb));
+    b.transport.add_remote(0xa, &a.urls()).unwrap();
+    (0..32).for_each(|n| b.send(b.message(T::MsgProp, 0xa, n)));
+    b.knows(&a);
+    (0..32).for_each(|n| a.member.wait_for(&Told::Processed(b.message(T::MsgProp, 0xa, n))));
+}
+
+#[test]
 fn what_a_message_holds_arrives() {
     let nodes = cluster(&[1, 2]);
     streams_stand(&nodes[0], &nodes[1], T::MsgApp);
