@@ -1,7 +1,6 @@
-//! Configuration that is followed while it changes: `config_watch ENDPOINTS PREFIX`.
+//! Watches configuration stored under a key prefix: `config_watch ENDPOINTS PREFIX`.
 //!
-//! Prints `set KEY VALUE` and `deleted KEY`, first for what is there, then for every change, and `read at revision N` when all
-//! was read. Runs until it is ended.
+//! Prints `set KEY VALUE` for each existing key, followed by `read at revision N`. Then prints `set KEY VALUE` or `deleted KEY` for every change, until it is terminated.
 
 use bytes::Bytes;
 use client::pb::etcdserverpb::{RangeRequest, WatchCreateRequest};
@@ -10,19 +9,18 @@ use client::{Client, Config, Error, prefix_end};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The configuration under a prefix, as far as it is known here.
+/// A local copy of the keys under a prefix, kept up to date by a watch.
 struct Follower {
     client: Client,
     prefix: Bytes,
-    /// What was printed last.
+    /// The most recently printed value of each key.
     known: BTreeMap<Bytes, Bytes>,
-    /// The first revision that is not seen yet; `None`: all has to be read.
+    /// The revision to resume the watch from, or `None` if all keys must be read first.
     next: Option<i64>,
 }
 
 impl Follower {
-    /// Reads all, and prints what differs from what is known. This is right the first time as well as later: what happened in
-    /// between shows in the difference.
+    /// Reads all keys, prints how they differ from the local copy, and returns the revision to watch from. This handles both the initial read and recovery after missed events.
     async fn read(&mut self) -> Result<i64, Error> {
         let range_end = prefix_end(&self.prefix);
         let request = RangeRequest { key: self.prefix.clone(), range_end, ..Default::default() };
@@ -35,13 +33,13 @@ impl Follower {
             println!("set {} {}", text(key), text(value));
         }
         self.known = found;
-        // Of the whole store, not of these keys: the watch has to begin right behind what was read.
+        // Use the store revision from the header, not a key's revision, so that the watch starts right after this read.
         let revision = response.header.map_or(0, |header| header.revision);
         println!("read at revision {revision}");
         Ok(revision + 1)
     }
 
-    /// Follows from `self.next`, until history from there on is compacted or the server gives up.
+    /// Watches from `self.next_revision` until that revision is compacted or the server ends the watch.
     async fn follow(&mut self) -> Result<(), Error> {
         let next = match self.next {
             Some(next) => next,
@@ -52,14 +50,14 @@ impl Follower {
             key: self.prefix.clone(),
             range_end: prefix_end(&self.prefix),
             start_revision: next,
-            // Says now and then how far the store is, so that we never fall behind a compaction while nothing changes here.
+            // Progress notifications advance the resume revision while the keys are idle, so that it does not fall behind a compaction.
             progress_notify: true,
             ..Default::default()
         });
-        // A broken connection is not seen here: `Watch` opens another one behind the last revision that it handed over.
+        // `Watch` reconnects automatically and resumes after the last revision that it delivered.
         while let Some(response) = watch.next().await? {
             if response.compact_revision > 0 {
-                // What happened since is forgotten: only what is there now can be read.
+                // The missed events have been compacted, so read the current state again.
                 self.next = None;
                 return Ok(());
             }
@@ -92,13 +90,13 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let [endpoints, prefix] = &arguments[..] else { return Err("usage: config_watch ENDPOINTS PREFIX".into()) };
     let endpoints = endpoints.split(',').map(str::to_owned).collect();
     let client = Client::connect(Config { endpoints, ..Config::default() }).await?;
-    // A member that lost its cluster shall say so, rather than stay silent while the others go on.
+    // Require a leader, so that a partitioned member fails the watch instead of silently missing updates.
     let client = client.with_leader_required();
     let mut follower = Follower { client, prefix: prefix.clone().into(), known: BTreeMap::new(), next: None };
     loop {
-        // Reading and watching change nothing: both may be repeated whatever the error was.
+        // Reads and watches have no side effects, so they are safe to retry after any error.
         if let Err(e) = follower.follow().await {
-            eprintln!("{e}; going on from revision {:?}", follower.next);
+            eprintln!("{e}; resuming from revision {:?}", follower.next);
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
     }

@@ -1,12 +1,13 @@
-//! One of several is the leader: `election ENDPOINTS NAME [CANDIDATE]`.
+//! Leader election: `election ENDPOINTS NAME [CANDIDATE]`.
 //!
-//! With a candidate: stands for election, prints `elected CANDIDATE` when it leads, waits for Enter, resigns (`resigned`). If its
-//! session is lost it prints `lost` and ends with code 1. Without: prints `leader CANDIDATE` for each new leader, for ever.
+//! With a candidate, it campaigns, prints `elected CANDIDATE` when it wins, waits for Enter, resigns, and prints `resigned`. If its session expires, it prints `lost` and exits with code 1.
+//!
+//! Without a candidate, it prints `leader CANDIDATE` for each new leader until it is terminated.
 
 use client::{Client, Config, Election, Session};
 use std::time::Duration;
 
-/// Seconds that a leader may be silent before another one is elected.
+/// Session TTL in seconds. An unresponsive leader is replaced after this time.
 const TTL: i64 = 30;
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
@@ -15,38 +16,37 @@ async fn stand(client: &Client, name: &str, candidate: &str) -> Outcome {
     let session = Session::new(client, TTL).await?;
     let election = Election::new(&session, name);
     let lead = async {
-        // Waits until all that stood before us are gone. A campaign that failed is not repeated: the session goes, and with it
-        // whatever place it had taken.
+        // Wait until all earlier candidates are gone. A failed campaign is not retried. Any key that it created is deleted when the session expires.
         election.campaign(candidate.to_owned().into()).await?;
         println!("elected {candidate}");
         let _ = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await?;
-        // The next one leads at once. Without this it would wait for the lease to run out.
+        // Resign so that the next candidate takes over immediately instead of waiting for the lease to expire.
         election.resign().await?;
         Outcome::Ok(())
     };
     tokio::select! {
         done = lead => done?,
-        // A leader without a session is none: others may lead already. It must stop all that only a leader does.
+        // Once the session has expired, another candidate may already be the leader, so stop all leader-only work.
         () = session.until_expired() => {
             println!("lost");
             std::process::exit(1);
         }
     }
-    // If this fails the lease runs out by itself.
+    // If closing the session fails, the lease expires on its own.
     drop(session.close().await);
     println!("resigned");
     Ok(())
 }
 
 async fn observe(client: &Client, name: &str) -> Outcome {
-    // A member that lost its cluster shall say so, rather than stay silent while the others go on.
+    // Require a raft leader, so that a partitioned member returns an error instead of silently missing updates.
     let client = client.with_leader_required();
     let mut last = None;
     loop {
-        // The newest leader and what follows: one that led for a moment only may be left out.
+        // Observe the current leader and later changes. A very short-lived leader may be skipped.
         let seen = Election::observe(&client, name, |response| {
             let leader = response.kvs.into_iter().next();
-            // After a reconnect the same leader is told once more.
+            // Skip duplicates, because the current leader is reported again after a reconnect.
             let proposal = leader.as_ref().map(|kv| (kv.key.clone(), kv.mod_revision));
             if let Some(kv) = leader.filter(|_| proposal != last) {
                 println!("leader {}", String::from_utf8_lossy(&kv.value));
@@ -54,7 +54,7 @@ async fn observe(client: &Client, name: &str) -> Outcome {
             }
             true
         });
-        // Observing changes nothing and may be repeated whatever the error was.
+        // Observing has no side effects, so it is safe to retry after any error.
         if let Err(e) = seen.await {
             eprintln!("{e}; observing again");
             tokio::time::sleep(Duration::from_secs(1)).await;

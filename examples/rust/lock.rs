@@ -1,11 +1,8 @@
-//! A lock that guards something outside etcd: `lock ENDPOINTS NAME STORE TEXT`.
+//! Protects an external resource with an etcd lock: `lock ENDPOINTS NAME STORE TEXT`.
 //!
-//! Takes the lock NAME, waits for Enter (the work), writes TEXT to the file STORE, gives the lock back. Prints `locked NAME, token
-//! T`, then `wrote TEXT` or `refused: …` (and ends with code 1), then `unlocked`.
+//! Acquires the lock NAME, waits for Enter to simulate work, writes TEXT to the file STORE, and releases the lock. Prints `locked NAME, token T`, `wrote TEXT` and `unlocked`. If the write is rejected, prints `refused: REASON` and exits with code 1.
 //!
-//! No lock service can promise that two holders never overlap: a holder that stands still (a full disk, a paused machine) longer
-//! than its lease lives wakes up and still believes that it holds the lock. So every write carries a *fencing token* that grows
-//! from holder to holder, and the store refuses a token that is smaller than one it has seen.
+//! A lock service alone cannot guarantee mutual exclusion. A holder that stalls for longer than its lease TTL, for example on a paused machine, still believes that it holds the lock. Every write therefore carries a *fencing token* that increases with each holder, and the store rejects a token lower than one it has already seen.
 
 use client::pb::etcdserverpb::RangeRequest;
 use client::{Client, Config, Mutex, Session};
@@ -13,15 +10,15 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read as _, Seek as _, Write as _};
 use std::path::Path;
 
-/// Seconds that a holder may be silent before the lock is given to the next one.
+/// Session TTL in seconds. An unresponsive holder loses the lock after this time.
 const TTL: i64 = 60;
 
-/// A store that others write, too: a file with the largest token seen in its first line and the text in its second.
+/// Writes `text` to the shared file unless `token` is stale. The file has the highest fencing token on its first line and the text on its second.
 ///
-/// It stands for a database, a disk or a service of yours. What matters: comparing and writing are one step.
+/// The file represents your database, disk or service, which must check the token and write in one atomic step.
 fn write(store: &Path, token: i64, text: &str) -> Result<(), Box<dyn std::error::Error>> {
     let mut file: File = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(store)?;
-    // Held until the file is closed. It makes this one step; it is not the lock of the example.
+    // This file lock, held until the file is closed, makes the check and the write atomic. It is unrelated to the etcd lock.
     file.lock()?;
     let mut content = String::new();
     file.read_to_string(&mut content)?;
@@ -35,8 +32,9 @@ fn write(store: &Path, token: i64, text: &str) -> Result<(), Box<dyn std::error:
     Ok(file.sync_all()?)
 }
 
-/// The revision at which the lock's key was created. Holders are served in this order, so it only grows; and every language can
-/// read it, so all have the same tokens. `None`: the key is gone, and with it the lock.
+/// Returns the fencing token, which is the create revision of the lock key, or `None` if the lock has been lost.
+///
+/// The lock is granted in create revision order, so the token always increases. Clients in any language can read the same value.
 async fn token(client: &Client, mutex: &Mutex<'_>) -> Result<Option<i64>, client::Error> {
     let response = client.range(RangeRequest { key: mutex.key(), ..Default::default() }).await?;
     Ok(response.kvs.first().map(|kv| kv.create_revision))
@@ -53,13 +51,12 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let session = Session::new(&client, TTL).await?;
     let mutex = Mutex::new(&session, name);
     let work = async {
-        // After an error nobody knows whether our place in the queue was taken. It goes with the session; a second try with
-        // another session is always right, sending the same write again is not.
+        // After an error, it is unknown whether the lock key was created, but it is deleted when the session expires. Retrying with a new session is always safe, whereas resending the same write is not.
         mutex.lock().await?;
-        let token = token(&client, &mutex).await?.ok_or("the lease ran out")?;
+        let token = token(&client, &mutex).await?.ok_or("the lease expired")?;
         println!("locked {name}, token {token}");
         let _ = tokio::task::spawn_blocking(|| std::io::stdin().read_line(&mut String::new())).await?;
-        // Asking etcd "do I still hold it?" here would prove nothing: we could stand still right after the answer.
+        // Checking lock ownership here would not help, because this process could stall right after the check.
         if let Err(refused) = write(Path::new(store), token, text) {
             println!("refused: {refused}");
             std::process::exit(1);
@@ -67,7 +64,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("wrote {text}");
         Ok::<(), Box<dyn std::error::Error>>(())
     };
-    // The lease is renewed while we work. That it ran out is no reason to stop in the middle: the store knows.
+    // Keep the lease alive during the work. Expiry need not interrupt it, because the store rejects a stale fencing token.
     let renewed = async {
         session.until_expired().await;
         std::future::pending::<()>().await
@@ -76,7 +73,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         done = work => done?,
         () = renewed => {}
     }
-    // If either fails the lease's end frees the lock, later.
+    // If these calls fail, the lock is released when the lease expires.
     drop(mutex.unlock().await);
     drop(session.close().await);
     println!("unlocked");

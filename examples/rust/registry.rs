@@ -1,17 +1,18 @@
-//! Where a service is to be found: `registry ENDPOINTS SERVICE [NAME ADDRESS]`.
+//! Service registration and discovery: `registry ENDPOINTS SERVICE [NAME ADDRESS]`.
 //!
-//! With a name: registers an instance for as long as this runs, prints `registered NAME ADDRESS`, and takes it back when Enter is
-//! pressed (`deregistered`). Without: prints `+ NAME ADDRESS` and `- NAME`, first for all that are there, then as they come and go.
+//! With a name, it registers an instance, prints `registered NAME ADDRESS`, and keeps it registered until Enter is pressed. Then it prints `deregistered`.
+//!
+//! Without a name, it prints `+ NAME ADDRESS` for each existing or new instance, and `- NAME` when one is removed.
 
 use client::naming::{Endpoint, Naming, Update};
 use client::{Client, Config, Error, Session};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Seconds until an instance that died without a word is forgotten.
+/// Lease TTL in seconds. A crashed instance is deregistered after this time.
 const TTL: i64 = 15;
 
-/// Registers, and renews the lease until it is lost (then the caller begins anew) or `enter` is pressed. Answers whether it was.
+/// Registers the instance and keeps its lease alive. Returns `true` when Enter is pressed, or `false` if the lease expires, in which case the caller registers again.
 async fn register(
     client: &Client,
     service: &Naming,
@@ -25,8 +26,7 @@ async fn register(
     tokio::select! {
         () = session.until_expired() => Ok(false),
         _ = enter => {
-            // The lease's end deletes the key, and nothing can put it back: a put with a lease that is gone is refused. If this
-            // fails the lease runs out by itself.
+            // Revoking the lease deletes the key for good, because a delayed put with a revoked lease is rejected. If revoking fails, the lease expires on its own.
             drop(session.close().await);
             Ok(true)
         }
@@ -38,16 +38,15 @@ async fn stay_registered(client: &Client, service: &Naming, name: &str, address:
     loop {
         match register(client, service, name, address, &mut enter).await {
             Ok(true) => return println!("deregistered"),
-            Ok(false) => eprintln!("the lease ran out; registering again"),
-            // Registering puts the same value at the same key: doing it again, after whatever error, does no harm. A lease that
-            // an answer was lost for runs out by itself.
+            Ok(false) => eprintln!("the lease expired; registering again"),
+            // Registration is idempotent, so it is safe to retry after any error. A lease whose grant response was lost expires on its own.
             Err(e) => eprintln!("{e}; registering again"),
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
     }
 }
 
-/// The updates go on over lost connections and compactions. An error here is a refusal.
+/// Prints changes to the service's instances. The watch recovers from disconnects and compactions by itself, so an error means that the server rejected it.
 async fn watch(service: &Naming) {
     let mut updates = service.watch();
     loop {
@@ -81,7 +80,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let client = Client::connect(Config { endpoints, ..Config::default() }).await?;
     match instance {
         Some((name, address)) => stay_registered(&client, &Naming::new(&client, service)?, name, address).await,
-        // A member that lost its cluster shall say so, rather than stay silent while the others go on.
+        // Require a leader, so that a partitioned member fails the watch instead of silently missing updates.
         None => watch(&Naming::new(&client.with_leader_required(), service)?).await,
     }
     Ok(())

@@ -1,5 +1,4 @@
-//! One target under libFuzzer; which one, the binary's name says. Half of the mutations get right checksums and lengths again,
-//! where the target knows how: else nothing but the checks of checksums would be tried.
+//! Runs the fuzz target named after this binary under libFuzzer. If the target supports it, half of the mutated inputs get their checksums and lengths fixed, because otherwise almost all would be rejected by the checksum check.
 
 #![no_main]
 
@@ -7,7 +6,7 @@ use libfuzzer_sys::{fuzz_mutator, fuzz_target, fuzzer_mutate};
 use oxetcd_fuzz::{Target, by_name};
 use std::sync::LazyLock;
 
-static TARGET: LazyLock<&Target> = LazyLock::new(|| by_name(env!("CARGO_BIN_NAME")).expect("a target of that name"));
+static TARGET: LazyLock<&Target> = LazyLock::new(|| by_name(env!("CARGO_BIN_NAME")).expect("the binary name should match a fuzz target"));
 
 fuzz_target!(|input: &[u8]| {
     (TARGET.run)(input);

@@ -1,13 +1,10 @@
-//! Decoders of bytes from outside, fed with mutated inputs.
+//! Fuzzes the decoders of untrusted input.
 //!
-//! A target may answer anything but a panic on any thread, a hang, or more memory than its input allows. It asserts more where
-//! there is more to hold: what is understood survives a round trip, a mended file takes what is written next, an error has a
-//! text. The mutator is seeded and needs no nightly compiler, so that the gate runs it; it knows nothing of coverage, hence
-//! each target starts from well-formed inputs that reach deep, and mutates them by their shape ([`Shape`]). The same targets
-//! run under cargo-fuzz, which does know (`fuzz/cargo-fuzz`).
+//! A target fails if any thread panics, if it hangs, or if it uses too much memory for the size of its input. Many targets check further properties: accepted input survives a round trip, a repaired file accepts new writes, and every error has a message.
 //!
-//! `cargo run -p oxetcd-fuzz -- --target all --seconds 120`: the time is shared between the targets. `tests/decoders.rs` has
-//! the rule by which every decoder of the workspace needs a target, and the exceptions.
+//! The built-in mutator is deterministic and works on stable Rust, so CI can run it. It is not coverage-guided, so each target starts from valid inputs that reach deep code and mutates them according to their [`Shape`]. The same targets run with coverage guidance under cargo-fuzz (`fuzz/cargo-fuzz`).
+//!
+//! `cargo run -p oxetcd-fuzz -- --target all --seconds 120` splits the time among all targets. `tests/decoders.rs` checks that every decoder in the workspace has a target or a listed exception.
 
 mod meter;
 mod mutate;
@@ -22,22 +19,21 @@ pub use regressions::REGRESSIONS;
 pub use run::{Budget, Tally, count_panics, fuzz};
 pub use targets::TARGETS;
 
-/// One way for bytes from outside.
+/// A fuzz target for one kind of untrusted input.
 pub struct Target {
     pub name: &'static str,
-    /// Decoders that it reaches, as `crate/file.rs::function`; `tests/decoders.rs` holds the list against the sources.
+    /// The decoders that this target reaches, as `crate/file.rs::function`. `tests/decoders.rs` checks the list against the source.
     pub covers: &'static [&'static str],
     pub shape: Shape,
-    /// Well-formed inputs: `run` understands each of them.
+    /// Returns the valid seed inputs. `run` must accept each of them.
     pub corpus: fn() -> Vec<Vec<u8>>,
-    /// Makes checksums and lengths of a mutated input right again, which is done half of the time: else nothing but the
-    /// checks of checksums would be tested.
+    /// Fixes the checksums and lengths of a mutated input. It is applied to half of the inputs, so that they get past the checksum check.
     pub mend: Option<fn(&mut Vec<u8>)>,
-    /// Whether the input was understood.
+    /// Runs the target on one input and returns whether the decoder accepted it.
     pub run: fn(&[u8]) -> bool,
 }
 
-/// The target of that name.
+/// Returns the fuzz target called `name`.
 pub fn by_name(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)
 }

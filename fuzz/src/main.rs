@@ -1,5 +1,4 @@
-//! Runs targets for as long as one likes, and prints what was done; or writes their well-formed inputs, a folder a target,
-//! for cargo-fuzz to begin with.
+//! Runs fuzz targets for a given time or number of rounds and prints statistics. It can also write the seed corpus for cargo-fuzz, with one directory per target.
 
 use oxetcd_fuzz::{Budget, Meter, TARGETS, Tally, Target, count_panics, fuzz};
 use std::fs::File;
@@ -11,7 +10,7 @@ use std::time::Duration;
 #[global_allocator]
 static METER: Meter = Meter;
 
-const USAGE: &str = "usage: oxetcd-fuzz [--target NAME|all] [--seed N] [--rounds N | --seconds N, shared by the targets | --corpus FOLDER]";
+const USAGE: &str = "usage: oxetcd-fuzz [--target NAME|all] [--seed N] [--rounds N | --seconds TOTAL | --corpus DIRECTORY]";
 
 struct Asked {
     targets: Vec<&'static Target>,
@@ -60,7 +59,7 @@ fn asked() -> Result<Asked, String> {
     let targets: Vec<_> = TARGETS.iter().filter(|t| name == "all" || t.name == name).collect();
     if targets.is_empty() {
         let names: Vec<_> = TARGETS.iter().map(|t| t.name).collect();
-        return Err(format!("no target {name}; there are {}", names.join(", ")));
+        return Err(format!("unknown target {name}; available targets: {}", names.join(", ")));
     }
     if let Some(folder) = corpus {
         return Ok(Asked { targets, seed, what: What::WriteCorpus(folder) });
@@ -83,7 +82,7 @@ fn write_corpus(targets: &[&Target], folder: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
-/// What tools print goes nowhere: only what is said here is news.
+/// Fuzzes the selected targets and prints one line for each. Output of the tools under test is discarded.
 fn run(asked: &Asked, budget: Budget) -> std::io::Result<()> {
     let mut told = File::from(rustix::io::dup(std::io::stdout())?);
     let nowhere = File::options().write(true).open("/dev/null")?;
@@ -91,8 +90,8 @@ fn run(asked: &Asked, budget: Budget) -> std::io::Result<()> {
     rustix::stdio::dup2_stdout(&nowhere)?;
     rustix::stdio::dup2_stderr(&nowhere)?;
     count_panics(File::create(&panics)?);
-    writeln!(told, "what panics and hangs say is in {}", panics.display())?;
-    writeln!(told, "{:<20} {:>10} {:>11} {:>10} {:>9}", "target", "runs", "understood", "most KiB", "longest")?;
+    writeln!(told, "panics and hangs are logged to {}", panics.display())?;
+    writeln!(told, "{:<20} {:>10} {:>11} {:>10} {:>9}", "target", "runs", "accepted", "peak KiB", "slowest")?;
     let mut failed = 0;
     for target in &asked.targets {
         match fuzz(target, asked.seed, budget) {

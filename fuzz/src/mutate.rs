@@ -1,27 +1,26 @@
-//! Mutations: of bytes (flips, interesting numbers, cuts, copies, splices), of texts (words that mean something, in odd
-//! places), of protobuf messages ([`crate::proto`]).
+//! Input mutations: for raw bytes (bit flips, boundary values, truncation, copying and splicing), for text (inserting dictionary tokens), and for protobuf messages ([`crate::proto`]).
 
 use crate::proto;
 
-/// Draws mutated inputs from a seed.
+/// Generates mutated inputs deterministically from a seed.
 #[derive(Debug)]
 pub struct Mutator(u64);
 
-/// What an input is made of, so that a mutation can keep most of it whole.
+/// The structure of a target's input, which lets mutations keep most of it valid.
 #[derive(Clone, Copy, Debug)]
 pub enum Shape {
     Bytes,
-    /// So many bytes of anything, then a protobuf message.
+    /// A protobuf message, preceded by the given number of arbitrary bytes.
     Proto(usize),
-    /// Text, and words that mean something in it.
+    /// Text, with a dictionary of tokens that are meaningful to the decoder.
     Text(&'static [&'static str]),
 }
 
-/// Lengths, signs and counters that decoders stumble over.
+/// Boundary values for lengths, signs and counters, which often expose decoder bugs.
 const NUMBERS: [u64; 14] =
     [0, 1, 2, 7, 8, 127, 128, 255, 65_535, 1 << 31, (1 << 32) - 1, (1 << 63) - 1, 1 << 63, u64::MAX];
 
-/// An input does not grow beyond this: it would only slow the others down.
+/// Maximum size of a mutated input in bytes. Larger inputs would only slow down fuzzing.
 const INPUT_BYTES_MAX: usize = 256 << 10;
 
 impl Mutator {
@@ -29,7 +28,7 @@ impl Mutator {
         Mutator(seed)
     }
 
-    /// A number below `end`; zero if there is none.
+    /// Returns a random number in `0..end`, or 0 if `end` is 0.
     pub(crate) fn draw(&mut self, end: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.0;
@@ -43,7 +42,7 @@ impl Mutator {
         self.draw(2) == 0
     }
 
-    /// One that decoders stumble over, or near it.
+    /// Returns a random number within 2 of a boundary value.
     pub(crate) fn number(&mut self) -> u64 {
         let number = NUMBERS[self.draw(NUMBERS.len())];
         number.wrapping_add(self.draw(5) as u64).wrapping_sub(2)
@@ -57,7 +56,7 @@ impl Mutator {
         u8::try_from(self.draw(256)).unwrap_or(0)
     }
 
-    /// A corpus entry, mutated; rarely pure noise.
+    /// Returns a mutated corpus entry, or random bytes in 1% of calls.
     pub fn next(&mut self, corpus: &[Vec<u8>], shape: Shape) -> Vec<u8> {
         if self.draw(100) == 0 {
             let len = self.draw(300);
@@ -117,7 +116,7 @@ impl Mutator {
         }
     }
 
-    /// One mutation of bytes that nobody knows anything about.
+    /// Applies one byte-level mutation to data of unknown structure.
     pub(crate) fn scratch(&mut self, input: &mut Vec<u8>) {
         let own = [input.clone()];
         self.mutate(input, &own);

@@ -1,9 +1,8 @@
-//! Mutations of protobuf messages that know fields: whatever the schema, fields go, come twice, change places, numbers and
-//! types, and what a length-delimited field holds is mutated in turn, with its length kept right.
+//! Schema-independent protobuf mutations. Fields are removed, duplicated, reordered, renumbered or given another wire type. Length-delimited fields are mutated recursively, and their lengths are kept correct.
 
 use crate::mutate::Mutator;
 
-/// Messages in one another that are looked into.
+/// Maximum nesting depth at which embedded messages are mutated field by field.
 const DEPTH_MAX: usize = 6;
 
 #[derive(Clone, Debug)]
@@ -20,7 +19,7 @@ enum Value {
     Four(Vec<u8>),
 }
 
-/// A message with one or a few fields changed; `None` if the bytes are no message.
+/// Returns the message with a few fields mutated, or `None` if `bytes` is not valid protobuf.
 pub(crate) fn mutated(bytes: &[u8], mutator: &mut Mutator) -> Option<Vec<u8>> {
     at_depth(bytes, mutator, 0)
 }
@@ -35,7 +34,7 @@ fn at_depth(bytes: &[u8], mutator: &mut Mutator, depth: usize) -> Option<Vec<u8>
     Some(out)
 }
 
-/// Most messages have few fields; etcd's requests in the log have some behind 1000.
+/// Returns a random field number. Most are small, but some are 1000 or more, as in etcd's `InternalRaftRequest`.
 fn number(mutator: &mut Mutator) -> u64 {
     match mutator.draw(8) {
         0 => 1000 + mutator.draw(400) as u64,
@@ -161,6 +160,6 @@ mod tests {
         let mutated: Vec<_> = (0..1000).filter_map(|_| mutated(&message, &mut mutator)).collect();
         let understood = mutated.iter().filter(|bytes| TxnRequest::decode(&bytes[..]).is_ok()).count();
         let same = mutated.iter().filter(|bytes| **bytes == message).count();
-        assert!(mutated.len() == 1000 && understood > 300 && same < 200, "{understood} understood, {same} the same");
+        assert!(mutated.len() == 1000 && understood > 300 && same < 200, "{understood} mutated messages decoded and {same} were unchanged");
     }
 }

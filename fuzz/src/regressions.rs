@@ -1,13 +1,13 @@
-//! Inputs that once did harm: the name of the target, and the bytes.
+//! Inputs that triggered bugs in the past.
 
-/// Tried by every run of their target.
+/// Pairs of target name and input. Every run of a target replays its inputs.
 pub const REGRESSIONS: &[(&str, &[u8])] = &[
-    // A key whose newest version is the greatest number: the next put had none.
+    // A key with version `i64::MAX`, which overflowed on the next put.
     (
         "stored-records",
         b"\x0a\x03\x6b\x65\x79\x12\x11\x00\x00\x00\x00\x00\x00\x00\x04\x5f\x00\x00\x00\x00\x00\x00\x00\x00\x1a\x11\x0a\x01\x6b\x10\x04\x18\x04\x20\xff\xff\xff\xff\xff\xff\xff\xff\x7f",
     ),
-    // The greatest auth revision, before the next change.
+    // An auth revision of `u64::MAX`, which the next auth change increments.
     (
         "stored-records",
         b"\x32\x10\xfb\x5f\x24\xfd\x9c\xeb\x32\x55\x4f\xb9\xfc\xac\x75\xa6\xd4\xea\x0a\x04\x61\x75\x74\x68\x12\x0c\x61\x75\x74\x68\x52\x65\x76\x69\x73\x69\x6f\x6e\x1a\x08\xff\xff\xff\xff\xff\xff\xff\xff",

@@ -1,4 +1,4 @@
-//! One target, again and again, until its budget is used up.
+//! The fuzzing loop, which runs one target until its time or round budget is used up.
 
 use crate::meter::Measure;
 use crate::{Mutator, REGRESSIONS, Target};
@@ -8,61 +8,60 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-/// Memory that a run may take: something for the world around the decoder (a simulated disk, a member, a store), and some
-/// times its input.
+/// Fixed memory allowance per input for the fixtures, such as a simulated disk, member or store. `BYTES_PER_BYTE` times the input size is added to it.
 const WORLD_BYTES: usize = 48 << 20;
 const BYTES_PER_BYTE: usize = 256;
-/// What takes longer is taken for a hang. Far beyond the slowest, on a machine that is busy.
+/// An input that runs longer than this counts as a hang. It is far above the slowest normal input on a busy machine.
 const HANG: Duration = Duration::from_secs(60);
 
-/// When to stop.
+/// How long to fuzz a target: a number of inputs or a duration.
 #[derive(Clone, Copy, Debug)]
 pub enum Budget {
     Rounds(u64),
     Time(Duration),
 }
 
-/// What a run did.
+/// Statistics from fuzzing one target.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Tally {
     pub rounds: u64,
-    /// Inputs that were understood.
+    /// Number of mutated inputs that the decoder accepted.
     pub understood: u64,
-    /// Most bytes that one input took (zero without [`crate::Meter`]).
+    /// Peak memory used by a single input, in bytes. Zero unless [`crate::CountingAllocator`] is installed.
     pub bytes: usize,
-    /// The longest that one input took.
+    /// Run time of the slowest input.
     pub longest: Duration,
 }
 
 static PANICS: AtomicU64 = AtomicU64::new(0);
 
-/// Counts panics of all threads from here on: those of a runtime's tasks reach nobody. Their texts go to `told`.
+/// Installs a panic hook that counts panics on all threads and writes them to `out`. Otherwise, panics in Tokio tasks would go unnoticed.
 pub fn count_panics(told: impl Write + Send + 'static) {
     let told = Mutex::new(told);
     std::panic::set_hook(Box::new(move |info| {
         PANICS.fetch_add(1, Relaxed);
         if let Ok(mut told) = told.lock() {
-            // The panic is counted, told or not.
+            // Ignore write errors, because the panic has already been counted.
             let _ = writeln!(told, "{info}\n{}", std::backtrace::Backtrace::force_capture());
         }
     }));
 }
 
-/// Runs a target on its corpus, on what once was a bug, and on mutations.
+/// Runs `target` on its seed corpus, its regression inputs, and then mutated inputs.
 ///
 /// # Errors
-/// Target, seed, round and input of a run that did what none may.
+/// Fails if an input causes a panic or exceeds the memory limit, or if a seed input is rejected. For a mutated input, the message has the target, seed, round and input bytes.
 pub fn fuzz(target: &'static Target, seed: u64, budget: Budget) -> Result<Tally, String> {
     let corpus = (target.corpus)();
     let mut work = Work { target, tally: Tally::default(), watchdog: Watchdog::start() };
     for (n, input) in corpus.iter().enumerate() {
-        let understood = work.once(input).map_err(|e| format!("{}: corpus {n}: {e}", target.name))?;
+        let understood = work.once(input).map_err(|e| format!("{}: corpus input {n}: {e}", target.name))?;
         if !understood {
-            return Err(format!("{}: corpus {n} is not understood: {}", target.name, hex(input)));
+            return Err(format!("{}: corpus input {n} was rejected: {}", target.name, hex(input)));
         }
     }
     for input in REGRESSIONS.iter().filter(|(of, _)| *of == target.name).map(|(_, input)| *input) {
-        work.once(input).map_err(|e| format!("{}: a regression: {e}", target.name))?;
+        work.once(input).map_err(|e| format!("{}: regression input: {e}", target.name))?;
     }
     let mut mutator = Mutator::new(seed);
     let begin = Instant::now();
@@ -106,19 +105,19 @@ impl Work {
         }
         let limit = WORLD_BYTES + BYTES_PER_BYTE * input.len();
         match bytes > limit {
-            true => Err(format!("took {bytes} bytes, more than {limit}")),
+            true => Err(format!("allocated {bytes} bytes, exceeding the limit of {limit}")),
             false => Ok(understood),
         }
     }
 }
 
-/// The whole of a small input, the beginning of a large one; the seed and the round make it again.
+/// Formats up to 8 KiB of `input` as hex. Longer inputs can be reproduced from the seed and round.
 fn hex(input: &[u8]) -> String {
     let shown: String = input.iter().take(8192).map(|b| format!("{b:02x}")).collect();
     format!("{} bytes {shown}", input.len())
 }
 
-/// Ends the process, with the input told, when a run does not end.
+/// Reports the current input and exits the process if a target hangs.
 struct Watchdog(mpsc::Sender<(&'static str, Vec<u8>)>);
 
 impl Watchdog {
@@ -131,8 +130,8 @@ impl Watchdog {
                     Ok(next) => last = next,
                     Err(mpsc::RecvTimeoutError::Disconnected) => return,
                     Err(mpsc::RecvTimeoutError::Timeout) => {
-                        // By way of the hook: standard output may lead nowhere.
-                        let _ = catch_unwind(|| panic!("{}: hangs for {HANG:?}: {}", last.0, hex(&last.1)));
+                        // Report through the panic hook, because stdout may be redirected to `/dev/null`.
+                        let _ = catch_unwind(|| panic!("{}: input did not finish within {HANG:?}: {}", last.0, hex(&last.1)));
                         std::process::exit(2);
                     }
                 }
@@ -142,7 +141,7 @@ impl Watchdog {
     }
 
     fn watch(&self, name: &'static str, input: &[u8]) {
-        // The thread ends only with this end of the channel.
+        // The send cannot fail, because the watchdog thread runs until this sender is dropped.
         let _ = self.0.send((name, input.to_vec()));
     }
 }

@@ -1,4 +1,4 @@
-//! Short ways to say requests, so that scripts read like tables.
+//! gRPC method paths and request builders that keep test scripts short.
 
 use bytes::Bytes;
 
@@ -31,14 +31,14 @@ pub const MEMBER_LIST: &str = "/etcdserverpb.Cluster/MemberList";
 pub const MEMBER_UPDATE: &str = "/etcdserverpb.Cluster/MemberUpdate";
 pub const MEMBER_PROMOTE: &str = "/etcdserverpb.Cluster/MemberPromote";
 
-/// `range_end` for "all keys from here on".
+/// The `range_end` value that selects all keys greater than or equal to `key`.
 pub const FROM: &str = "\0";
 
 fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// The `range_end` of a prefix.
+/// Returns the `range_end` that selects all keys starting with `prefix`.
 pub fn prefix_end(prefix: &str) -> String {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
@@ -47,44 +47,44 @@ pub fn prefix_end(prefix: &str) -> String {
     String::from_utf8(end).expect("scripts use ASCII keys")
 }
 
-/// A range over `[key, end)`; change the rest with struct update.
+/// Builds a Range request for `[key, end)`. Set other fields with struct update syntax.
 pub fn range(key: &str, end: &str) -> pb::RangeRequest {
     pb::RangeRequest { key: bytes(key), range_end: bytes(end), ..Default::default() }
 }
 
-/// A range of one key.
+/// Builds a Range request for a single key.
 pub fn get(key: &str) -> pb::RangeRequest {
     range(key, "")
 }
 
-/// All keys.
+/// Builds a Range request for all keys.
 pub fn everything() -> pb::RangeRequest {
     range(FROM, FROM)
 }
 
-/// A put.
+/// Builds a Put request.
 pub fn put(key: &str, value: &str) -> pb::PutRequest {
     pb::PutRequest { key: bytes(key), value: bytes(value), ..Default::default() }
 }
 
-/// A delete over `[key, end)`.
+/// Builds a DeleteRange request for `[key, end)`.
 pub fn delete(key: &str, end: &str) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: bytes(key), range_end: bytes(end), ..Default::default() }
 }
 
-/// A compaction that is done when it is answered.
+/// Builds a physical compaction request, which returns only after the compaction has finished.
 pub fn compact(revision: i64) -> pb::CompactionRequest {
     pb::CompactionRequest { revision, physical: true }
 }
 
-/// A transaction.
+/// Builds a Txn request.
 pub fn txn(compare: Vec<pb::Compare>, success: Vec<pb::RequestOp>, failure: Vec<pb::RequestOp>) -> pb::TxnRequest {
     pb::TxnRequest { compare, success, failure }
 }
 
-/// One operation of a transaction.
+/// A request that can be used as an operation in a transaction.
 pub trait Op {
-    /// Wraps the request.
+    /// Wraps the request in a `RequestOp`.
     fn op(self) -> pb::RequestOp;
 }
 
@@ -104,54 +104,54 @@ operations!(
     pb::TxnRequest => RequestTxn
 );
 
-/// A comparison of any shape; targets and results as numbers, since wrong ones are asked too.
+/// Builds an arbitrary Txn comparison. `target` and `result` are raw integers so that tests can send invalid values.
 pub fn comparison(key: &str, target: i32, result: i32, with: Option<compare::TargetUnion>) -> pb::Compare {
     pb::Compare { result, target, key: bytes(key), range_end: Bytes::new(), target_union: with }
 }
 
-/// `value(key) = value`.
+/// Builds the Txn comparison `value(key) = value`.
 pub fn value_is(key: &str, value: &str) -> pb::Compare {
     comparison(key, 3, 0, Some(compare::TargetUnion::Value(bytes(value))))
 }
 
-/// `create_revision(key) = 0`.
+/// Builds the Txn comparison `create_revision(key) = 0`, which holds if the key does not exist.
 pub fn absent(key: &str) -> pb::Compare {
     comparison(key, 1, 0, Some(compare::TargetUnion::CreateRevision(0)))
 }
 
-/// `create_revision(key) > 0`.
+/// Builds the Txn comparison `create_revision(key) > 0`, which holds if the key exists.
 pub fn present(key: &str) -> pb::Compare {
     comparison(key, 1, 1, Some(compare::TargetUnion::CreateRevision(0)))
 }
 
-/// A lease with a chosen id.
+/// Builds a LeaseGrant request with an explicit lease ID and a TTL in seconds.
 pub fn grant(id: i64, ttl: i64) -> pb::LeaseGrantRequest {
     pb::LeaseGrantRequest { ttl, id }
 }
 
-/// A watch over `[key, end)`.
+/// Builds a request to watch `[key, end)`.
 pub fn watch(key: &str, end: &str) -> pb::WatchCreateRequest {
     pb::WatchCreateRequest { key: bytes(key), range_end: bytes(end), ..Default::default() }
 }
 
-/// The request that creates a watch.
+/// Wraps a watch creation request in a watch stream message.
 pub fn create(request: pb::WatchCreateRequest) -> pb::WatchRequest {
     pb::WatchRequest { request_union: Some(watch_request::RequestUnion::CreateRequest(request)) }
 }
 
-/// The request that cancels a watch.
+/// Builds the stream message that cancels a watch.
 pub fn cancel(watch_id: i64) -> pb::WatchRequest {
     let request = pb::WatchCancelRequest { watch_id };
     pb::WatchRequest { request_union: Some(watch_request::RequestUnion::CancelRequest(request)) }
 }
 
-/// The request for progress.
+/// Builds the watch stream message that requests a progress notification.
 pub fn progress() -> pb::WatchRequest {
     let request = pb::WatchProgressRequest {};
     pb::WatchRequest { request_union: Some(watch_request::RequestUnion::ProgressRequest(request)) }
 }
 
-/// Hash of all keys up to a revision (0: now).
+/// Builds a HashKV request for all keys up to `revision`. Zero means the current revision.
 pub fn hash_kv(revision: i64) -> pb::HashKvRequest {
     pb::HashKvRequest { revision }
 }

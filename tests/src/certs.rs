@@ -1,4 +1,4 @@
-//! Authorities and certificates for tests, as files.
+//! Generates CA, certificate, key and CRL files for tests.
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DistinguishedName, DnType,
@@ -9,10 +9,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// Numbers of certificates; no two of a process are alike.
+/// Next certificate serial number. Serial numbers are unique within the test process.
 static NEXT: AtomicU64 = AtomicU64::new(1000);
 
-/// Who signs certificates; its own is `NAME.crt` in a folder.
+/// A test CA. Its own certificate is stored as `<name>.crt` in its directory.
 #[derive(Debug)]
 pub struct Authority {
     folder: PathBuf,
@@ -20,7 +20,7 @@ pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
 }
 
-/// A certificate, its key and its number.
+/// The file paths of an issued certificate and its private key, and the certificate's serial number.
 #[derive(Clone, Debug)]
 pub struct Pair {
     pub cert: PathBuf,
@@ -28,7 +28,7 @@ pub struct Pair {
     pub serial: u64,
 }
 
-/// What a certificate is for.
+/// Extended key usage of a certificate: server authentication, client authentication, or both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Use {
     Server,
@@ -36,35 +36,35 @@ pub enum Use {
     Both,
 }
 
-/// What is issued. Hosts are names or addresses.
+/// Parameters of a certificate to issue. `hosts` are DNS names or IP addresses.
 #[derive(Clone, Debug)]
 pub struct Wish<'a> {
     pub name: &'a str,
     pub common_name: &'a str,
     pub hosts: &'a [&'a str],
     pub purpose: Use,
-    /// Its time is over.
+    /// Whether to issue a certificate that has already expired.
     pub ended: bool,
-    /// Days from now that it counts from and to, where that matters.
+    /// Overrides the start and end of the validity period, in days relative to now.
     pub days: Option<(i64, i64)>,
-    /// It may sign others, though it is none's authority.
+    /// Whether to set `CA:TRUE` on the certificate, although it is used as a leaf.
     pub may_sign: bool,
 }
 
 impl<'a> Wish<'a> {
-    /// For servers and clients.
+    /// Describes a certificate that is valid for both server and client authentication.
     pub fn both(name: &'a str, common_name: &'a str, hosts: &'a [&'a str]) -> Wish<'a> {
         Wish { name, common_name, hosts, purpose: Use::Both, ended: false, days: None, may_sign: false }
     }
 
-    /// For clients.
+    /// Describes a certificate that is valid for client authentication only.
     pub fn client(name: &'a str, common_name: &'a str) -> Wish<'a> {
         Wish { purpose: Use::Client, ..Wish::both(name, common_name, &[]) }
     }
 }
 
 impl Authority {
-    /// As kubeadm makes them: `CA:TRUE`, and usages.
+    /// Creates a self-signed CA with `CA:TRUE` and key usages, as kubeadm does.
     pub fn new(folder: &Path, name: &str) -> Authority {
         let mut params = named(name, &[]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -74,19 +74,19 @@ impl Authority {
             KeyUsagePurpose::KeyCertSign,
             KeyUsagePurpose::CrlSign,
         ];
-        let key = KeyPair::generate().expect("keys can be made");
-        let cert = params.self_signed(&key).expect("it signs itself");
+        let key = KeyPair::generate().expect("failed to generate a key pair");
+        let cert = params.self_signed(&key).expect("failed to self-sign the CA certificate");
         let file = folder.join(format!("{name}.crt"));
         write(&file, cert.pem().as_bytes());
         Authority { folder: folder.to_owned(), file, issuer: Issuer::new(params, key) }
     }
 
-    /// The file of its certificate.
+    /// Returns the path of the CA certificate.
     pub fn file(&self) -> String {
         self.file.display().to_string()
     }
 
-    /// Makes `NAME.crt` and `NAME.key`, or replaces them.
+    /// Issues a certificate and writes `<name>.crt` and `<name>.key`, replacing existing files.
     pub fn issue(&self, wish: &Wish<'_>) -> Pair {
         let serial = NEXT.fetch_add(1, Ordering::Relaxed);
         let mut params = named(wish.common_name, wish.hosts);
@@ -106,8 +106,8 @@ impl Authority {
             Use::Client => vec![ExtendedKeyUsagePurpose::ClientAuth],
             Use::Both => vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth],
         };
-        let secret = KeyPair::generate().expect("keys can be made");
-        let signed = params.signed_by(&secret, &self.issuer).expect("it signs");
+        let secret = KeyPair::generate().expect("failed to generate a key pair");
+        let signed = params.signed_by(&secret, &self.issuer).expect("failed to sign the certificate");
         let (cert, key) =
             (self.folder.join(format!("{}.crt", wish.name)), self.folder.join(format!("{}.key", wish.name)));
         write(&key, secret.serialize_pem().as_bytes());
@@ -115,7 +115,7 @@ impl Authority {
         Pair { cert, key, serial }
     }
 
-    /// Makes `NAME.crl`, or replaces it: the only form that Go's etcd reads.
+    /// Writes a certificate revocation list to `<name>.crl`, replacing an existing file. Uses DER, the only encoding that Go etcd reads.
     pub fn revoke(&self, name: &str, revoked: &[&Pair]) -> PathBuf {
         let one = |pair: &&Pair| RevokedCertParams {
             serial_number: SerialNumber::from(pair.serial),
@@ -132,13 +132,13 @@ impl Authority {
             key_identifier_method: KeyIdMethod::Sha256,
         };
         let file = self.folder.join(format!("{name}.crl"));
-        write(&file, list.signed_by(&self.issuer).expect("it signs").der());
+        write(&file, list.signed_by(&self.issuer).expect("failed to sign the CRL").der());
         file
     }
 }
 
 impl Pair {
-    /// `PREFIXcert=… PREFIXkey=…`, as flags.
+    /// Returns the flags `--<cert>=<certificate path>` and `--<key>=<key path>`.
     pub fn flags(&self, cert: &str, key: &str) -> [String; 2] {
         [format!("--{cert}={}", self.cert.display()), format!("--{key}={}", self.key.display())]
     }
@@ -146,7 +146,7 @@ impl Pair {
 
 fn named(common_name: &str, hosts: &[&str]) -> CertificateParams {
     let hosts: Vec<String> = hosts.iter().map(|host| (*host).to_owned()).collect();
-    let mut params = CertificateParams::new(hosts).expect("hosts are names or addresses");
+    let mut params = CertificateParams::new(hosts).expect("hosts should be DNS names or IP addresses");
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.not_before = (SystemTime::now() - 2 * DAY).into();
@@ -155,13 +155,13 @@ fn named(common_name: &str, hosts: &[&str]) -> CertificateParams {
 }
 
 fn in_days(days: i64) -> SystemTime {
-    let distance = DAY * u32::try_from(days.unsigned_abs()).expect("a few days");
+    let distance = DAY * u32::try_from(days.unsigned_abs()).expect("day count should fit in u32");
     if days < 0 { SystemTime::now() - distance } else { SystemTime::now() + distance }
 }
 
-/// At once: nobody reads half of it.
+/// Replaces `file` atomically, so that a server never reads a partially written file.
 fn write(file: &Path, bytes: &[u8]) {
     let new = file.with_extension("new");
-    std::fs::write(&new, bytes).expect("the test's own folder");
-    std::fs::rename(&new, file).expect("the test's own folder");
+    std::fs::write(&new, bytes).expect("failed to write to the test directory");
+    std::fs::rename(&new, file).expect("failed to rename a file in the test directory");
 }

@@ -1,7 +1,6 @@
-//! Several members that form one cluster. Their names are m1, m2 …
+//! Multi-member test clusters. Members are named m1, m2 and so on.
 //!
-//! [`Cluster`] is a cluster that stays as it is. In [`Seats`] members come and go: each keeps its seat, which is its name,
-//! addresses and data; the program that serves it may change.
+//! [`Cluster`] has a fixed set of members. In [`TestCluster`], members can be stopped, restarted, added and removed. Each member is identified by an index and keeps its name, addresses and data directory across restarts, although its binary may change.
 
 use crate::ask;
 use crate::process::{Launch, Refusal, Server, free_port};
@@ -13,28 +12,28 @@ use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 use tonic::Status;
 
-/// How long a member may take to settle something with the others.
+/// Maximum time to wait for the cluster to converge, for example on a leader or a member list.
 pub const PATIENCE: Duration = Duration::from_secs(120);
-/// How long one answer may take where it is asked again.
+/// Timeout for a single attempt of a request that is retried.
 const ANSWER: Duration = Duration::from_secs(2);
-/// Between two questions whether something is so by now.
+/// Delay between polls while waiting for a condition.
 const BREATH: Duration = Duration::from_millis(10);
 const LEARNER_BEHIND: &str = "etcdserver: can only promote a learner member which is in sync with leader";
-/// What a member of Go's logs once the cluster has agreed on its version.
+/// Text that a Go etcd member logs once the cluster has agreed on its version.
 const VERSION_KNOWN: &str = "\"updated storage version\",\"new-storage-version\":\"3.7.0\"";
 
-/// Running members. They end with it.
+/// A fixed set of running members, which are killed when this value is dropped.
 #[derive(Debug)]
 pub struct Cluster {
     pub members: Vec<Server>,
 }
 
-/// How to start a new cluster: a launch for each member, its data below `folder`.
+/// Returns a launch configuration for each member of a new cluster, with data directories under `dir`.
 pub fn plan(binary: &Path, folder: &Path, count: usize) -> Vec<Launch> {
     plan_placed(&vec![binary.to_owned(); count], folder, |_, launch| launch)
 }
 
-/// [`plan`] with a program for each member; `place` may change a launch's addresses.
+/// Like [`plan`], but takes a binary per member and lets `configure` change each member's addresses.
 pub fn plan_placed(binaries: &[PathBuf], folder: &Path, place: impl Fn(usize, Launch) -> Launch) -> Vec<Launch> {
     let launch = |(n, binary): (usize, &PathBuf)| place(n, Launch::new(binary, &folder.join(format!("m{}", n + 1))));
     let launches: Vec<Launch> = binaries.iter().enumerate().map(launch).collect();
@@ -45,14 +44,14 @@ pub fn plan_placed(binaries: &[PathBuf], folder: &Path, place: impl Fn(usize, La
     (1..).zip(launches).map(named).collect()
 }
 
-/// `m1=URL,m2=URL …`
+/// Returns the value of `--initial-cluster` for these members: `m1=URL,m2=URL,...`.
 pub fn initial_cluster(launches: &[Launch]) -> String {
     let member = |(n, launch): (usize, &Launch)| format!("m{n}={}", launch.peer_url());
     (1..).zip(launches).map(member).collect::<Vec<_>>().join(",")
 }
 
 impl Cluster {
-    /// Founds a cluster of Go's members and waits until it knows its version.
+    /// Bootstraps a Go etcd cluster and waits until it has agreed on the cluster version.
     pub fn found(binary: &Path, folder: &Path, count: usize) -> Cluster {
         let members = start_on_free_ports(folder, || plan(binary, folder, count)).1;
         let cluster = Cluster { members };
@@ -60,22 +59,22 @@ impl Cluster {
         cluster
     }
 
-    /// Starts all members at once, since none is ready before most are there.
+    /// Starts all members concurrently, because no member becomes ready without a quorum.
     ///
     /// # Errors
-    /// The first refusal; the others are stopped.
+    /// Returns the first startup failure. The other members are stopped.
     pub fn start(launches: &[Launch]) -> Result<Cluster, Refusal> {
         Ok(Cluster { members: start_all(launches)? })
     }
 
-    /// Waits until all members have logged this.
+    /// Waits until every member has logged `text`.
     pub fn wait_for_log(&self, text: &str) {
         for member in &self.members {
-            assert!(member.wait_for_log(text, PATIENCE), "no {text} in\n{}", member.log());
+            assert!(member.wait_for_log(text, PATIENCE), "{text} not found in log:\n{}", member.log());
         }
     }
 
-    /// `host:port,host:port …`
+    /// Returns the members' client addresses as a comma-separated list of `host:port`.
     pub fn endpoints(&self) -> String {
         self.members.iter().map(Server::client_address).collect::<Vec<_>>().join(",")
     }
@@ -84,20 +83,20 @@ impl Cluster {
 fn start_all(launches: &[Launch]) -> Result<Vec<Server>, Refusal> {
     std::thread::scope(|scope| {
         let starts: Vec<_> = launches.iter().map(|launch| scope.spawn(|| launch.try_start())).collect();
-        starts.into_iter().map(|start| start.join().expect("a start does not panic")).collect()
+        starts.into_iter().map(|start| start.join().expect("member startup thread panicked")).collect()
     })
 }
 
-/// Starts what is planned, on other ports where somebody took ours.
+/// Starts the members returned by `plan`, retrying with new ports if another process has taken one.
 fn start_on_free_ports(folder: &Path, plan: impl Fn() -> Vec<Launch>) -> (Vec<Launch>, Vec<Server>) {
     for _ in 0..5 {
         let launches = plan();
         match start_all(&launches) {
             Ok(members) => return (launches, members),
             Err(refusal) if refusal.log.contains("address already in use") => {
-                // Members that did start have written their peers' ports.
-                std::fs::remove_dir_all(folder).expect("the test's own folder");
-                std::fs::create_dir_all(folder).expect("the test's own folder");
+                // Wipe the data, because members that did start have persisted their peers' old ports.
+                std::fs::remove_dir_all(folder).expect("failed to remove the test directory");
+                std::fs::create_dir_all(folder).expect("failed to create the test directory");
             }
             Err(refusal) => panic!("a member did not start: {refusal}"),
         }
@@ -105,19 +104,19 @@ fn start_on_free_ports(folder: &Path, plan: impl Fn() -> Vec<Launch>) -> (Vec<La
     panic!("no free ports")
 }
 
-/// A cluster of one, and a learner.
+/// Starts a single-member cluster and adds a learner. Returns the voter and the learner.
 pub async fn with_learner(binary: &Path, folder: &Path) -> (Server, Server) {
     let voter = Launch::new(binary, &folder.join("voter")).start();
     let launch = Launch::new(binary, &folder.join("learner"));
     let request = pb::MemberAddRequest { peer_ur_ls: vec![launch.peer_url()], is_learner: true };
     let wire = Wire::connect(&voter.client_url()).await;
-    let _: pb::MemberAddResponse = wire.unary(ask::MEMBER_ADD, &request).await.expect("a learner more");
+    let _: pb::MemberAddResponse = wire.unary(ask::MEMBER_ADD, &request).await.expect("failed to add a learner");
     let cluster = format!("--initial-cluster=default={},learner={}", voter.launch().peer_url(), launch.peer_url());
     let launch = launch.with_flags(&["--name=learner", "--initial-cluster-state=existing", &cluster]);
     (voter, launch.try_start().unwrap_or_else(|refusal| panic!("{refusal}")))
 }
 
-/// A cluster whose members come and go. Those that run end with it.
+/// A cluster whose members can be stopped, restarted, added and removed by index. Running members are killed on drop.
 #[derive(Debug)]
 pub struct Seats {
     launches: Vec<Launch>,
@@ -125,20 +124,20 @@ pub struct Seats {
 }
 
 impl Seats {
-    /// Founds a cluster of these programs on free ports, all with these flags.
+    /// Bootstraps a cluster on free ports with one member per binary, passing `flags` to each.
     pub fn found(binaries: &[PathBuf], folder: &Path, flags: &[&str]) -> Seats {
         Seats::found_placed(binaries, folder, |_, launch| launch.with_flags(flags))
     }
 
-    /// [`Seats::found`] with launches that `place` may change.
+    /// Like [`TestCluster::bootstrap`], but lets `configure` change each member's launch configuration.
     pub fn found_placed(binaries: &[PathBuf], folder: &Path, place: impl Fn(usize, Launch) -> Launch) -> Seats {
         let data = folder.join("members");
-        std::fs::create_dir_all(&data).expect("the test's own folder");
+        std::fs::create_dir_all(&data).expect("failed to create the test directory");
         let (launches, servers) = start_on_free_ports(&data, || plan_placed(binaries, &data, &place));
         Seats { launches, running: servers.into_iter().map(Some).collect() }
     }
 
-    /// Starts members whose launches say everything.
+    /// Starts members from complete launch configurations, without adding any flags.
     pub fn of(launches: Vec<Launch>) -> Seats {
         let seats: Vec<usize> = (0..launches.len()).collect();
         let running = seats.iter().map(|_| None).collect();
@@ -147,34 +146,34 @@ impl Seats {
         all
     }
 
-    /// How many seats there are.
+    /// Returns the number of members, including stopped and removed ones.
     pub fn count(&self) -> usize {
         self.launches.len()
     }
 
-    /// The seats whose members run.
+    /// Returns the indexes of the running members.
     pub fn running(&self) -> Vec<usize> {
         (0..self.count()).filter(|n| self.running[*n].is_some()).collect()
     }
 
-    /// How a seat's member is started.
+    /// Returns the launch configuration used for the next start of member `n`.
     pub fn launch(&mut self, n: usize) -> &mut Launch {
         &mut self.launches[n]
     }
 
-    /// Where clients of a seat go.
+    /// Returns the client URL of member `n`.
     pub fn url(&self, n: usize) -> String {
         self.launches[n].client_url()
     }
 
-    /// Where clients of the members that run go.
+    /// Returns the client URLs of the running members.
     pub fn urls(&self) -> Vec<String> {
         self.running().into_iter().map(|n| self.url(n)).collect()
     }
 
-    /// A member that runs.
+    /// Returns the process of member `n`. Panics if the member is not running.
     pub fn server(&self, n: usize) -> &Server {
-        self.running[n].as_ref().unwrap_or_else(|| panic!("nobody sits on {n}"))
+        self.running[n].as_ref().unwrap_or_else(|| panic!("member {n} is not running"))
     }
 
     /// Kills a member.
@@ -182,22 +181,22 @@ impl Seats {
         self.taken(n).kill();
     }
 
-    /// Asks a member to stop and waits.
+    /// Stops member `n` gracefully and waits for it to exit.
     pub fn stop(&mut self, n: usize) -> ExitStatus {
         self.taken(n).stop()
     }
 
-    /// A member for the test to end.
+    /// Takes ownership of the process of member `n`, so that the test can terminate it.
     pub fn taken(&mut self, n: usize) -> Server {
-        self.running[n].take().unwrap_or_else(|| panic!("nobody sits on {n}"))
+        self.running[n].take().unwrap_or_else(|| panic!("member {n} is not running"))
     }
 
-    /// Starts a member and waits until it serves.
+    /// Starts member `n` and waits until it serves clients.
     pub fn start(&mut self, n: usize) {
         self.start_these(&[n]);
     }
 
-    /// Starts several at once: none may serve before the others are there.
+    /// Starts several members concurrently, because they may need each other to reach quorum.
     pub fn start_these(&mut self, seats: &[usize]) {
         let launches: Vec<Launch> = seats.iter().map(|n| self.launches[*n].clone()).collect();
         let servers = start_all(&launches).unwrap_or_else(|refusal| panic!("{seats:?}: {refusal}"));
@@ -206,27 +205,27 @@ impl Seats {
         }
     }
 
-    /// Adds a member through another one and starts it, as `member add` tells its user to. Answers its seat.
+    /// Adds a voter via member `via` and starts it with the flags that `etcdctl member add` prints. Returns the new member's index.
     pub async fn join(&mut self, through: usize, launch: Launch) -> usize {
         self.join_as(through, launch, false).await
     }
 
-    /// [`Seats::join`], as a learner or as a voter.
+    /// Like [`TestCluster::join`], but adds a learner if `is_learner` is true.
     pub async fn join_as(&mut self, through: usize, launch: Launch, is_learner: bool) -> usize {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![launch.peer_url()], is_learner };
         let added: pb::MemberAddResponse = self.reconfigure(through, ask::MEMBER_ADD, &request).await;
         self.start_added(launch, &added.members).await
     }
 
-    /// A learner joins whose peer URL had a digit too many at first.
+    /// Adds a learner with a mistyped peer URL (one extra digit), corrects the URL, and starts the learner. Returns its index.
     pub async fn join_after_a_slip(&mut self, through: usize, launch: Launch) -> usize {
         let request = pb::MemberAddRequest { peer_ur_ls: vec![format!("{}0", launch.peer_url())], is_learner: true };
         let added: pb::MemberAddResponse = self.reconfigure(through, ask::MEMBER_ADD, &request).await;
         self.all_list(added.members.len()).await;
-        let id = added.member.expect("it was added").id;
+        let id = added.member.expect("MemberAdd should return the new member").id;
         let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![launch.peer_url()] };
         let updated: pb::MemberUpdateResponse = self.reconfigure(through, ask::MEMBER_UPDATE, &request).await;
-        // The new one asks any member for the list, and ends if that one still has the slip.
+        // The new member may fetch the member list from any peer, and exits if that peer still has the mistyped URL.
         let is_mended = |member: &pb::Member| member.id == id && member.peer_ur_ls == request.peer_ur_ls;
         for n in self.running() {
             self.list_until(n, |members| members.iter().any(is_mended)).await;
@@ -241,7 +240,7 @@ impl Seats {
             member.peer_ur_ls.iter().map(|url| format!("{own}={url}")).collect::<Vec<_>>().join(",")
         };
         let initial: Vec<String> = members.iter().map(named).collect();
-        // The new one asks any member for the list, and ends if that one has not heard of it.
+        // The new member may fetch the member list from any peer, and exits if it is not yet on that peer's list.
         self.all_list(members.len()).await;
         self.launches.push(launch.with_flags(&[
             &format!("--name={name}"),
@@ -253,7 +252,7 @@ impl Seats {
         self.count() - 1
     }
 
-    /// Waits until a member itself knows of this many members.
+    /// Waits until the local member list of member `n` has `members` entries.
     async fn lists(&self, n: usize, members: usize) {
         self.list_until(n, |list| list.len() == members).await;
     }
@@ -266,13 +265,12 @@ impl Seats {
             if list.as_ref().is_ok_and(|list| is_so(&list.members)) {
                 return;
             }
-            assert!(Instant::now() < end, "{n} does not hear of it: {list:?}\n{}", self.logs());
+            assert!(Instant::now() < end, "member {n} did not apply the membership change: {list:?}\n{}", self.logs());
             tokio::time::sleep(BREATH).await;
         }
     }
 
-    /// Removes a member through another one, and waits until it has ended, as one that nothing was wrong with. Answers what
-    /// it logged.
+    /// Removes member `n` via member `via` and waits for it to exit with status 0. Returns the removed member's log.
     pub async fn remove(&mut self, n: usize, through: usize) -> String {
         let request = pb::MemberRemoveRequest { id: self.id(n).await };
         let _: pb::MemberRemoveResponse = self.reconfigure(through, ask::MEMBER_REMOVE, &request).await;
@@ -283,14 +281,14 @@ impl Seats {
         log
     }
 
-    /// Makes a learner a voter, through another member.
+    /// Promotes learner `n` to a voter by sending the request to member `via`.
     pub async fn promote(&self, n: usize, through: usize) {
         let request = pb::MemberPromoteRequest { id: self.id(n).await };
         let promoted: pb::MemberPromoteResponse = self.reconfigure(through, ask::MEMBER_PROMOTE, &request).await;
         assert!(promoted.members.iter().any(|member| member.id == request.id && !member.is_learner), "{promoted:?}");
     }
 
-    /// Gives a member one more peer URL, and takes it away again. All running members hear of it.
+    /// Adds a second peer URL to member `n` and removes it again, waiting for all running members to apply each change.
     pub async fn readdress(&self, n: usize, through: usize) {
         let (id, own) = (self.id(n).await, self.launches[n].peer_url());
         for urls in [vec![format!("http://127.0.0.1:{}", free_port()), own.clone()], vec![own.clone()]] {
@@ -303,17 +301,17 @@ impl Seats {
         }
     }
 
-    /// Adds a learner that never comes, and removes it again, both through one member. All running members hear of it.
+    /// Adds a learner that is never started and removes it again, both via member `via`. Waits for all running members to apply each change.
     pub async fn change_members(&self, through: usize) {
         let added = self.invite(through, true).await;
-        let request = pb::MemberRemoveRequest { id: added.member.expect("it was added").id };
+        let request = pb::MemberRemoveRequest { id: added.member.expect("MemberAdd should return the new member").id };
         let _: pb::MemberRemoveResponse = self.reconfigure(through, ask::MEMBER_REMOVE, &request).await;
         self.all_list(added.members.len() - 1).await;
     }
 
-    /// Adds a member that never comes. All running members hear of it.
+    /// Adds a member that is never started, and waits for all running members to list it.
     pub async fn invite(&self, through: usize, is_learner: bool) -> pb::MemberAddResponse {
-        // Ids are made of URLs and seconds, and one that was removed never comes back.
+        // Use a fresh URL, because member IDs are derived from the URL and the current second, and a removed ID cannot be reused.
         let url = format!("http://127.0.0.1:{}", free_port());
         let request = pb::MemberAddRequest { peer_ur_ls: vec![url], is_learner };
         let added: pb::MemberAddResponse = self.reconfigure(through, ask::MEMBER_ADD, &request).await;
@@ -327,7 +325,7 @@ impl Seats {
         }
     }
 
-    /// A change of the members. It is refused until connections have stood for 5 s.
+    /// Sends a membership change, with retries because the server rejects it until peers have been connected for 5 s.
     async fn reconfigure<A: prost::Message + Default>(
         &self,
         through: usize,
@@ -340,51 +338,51 @@ impl Seats {
                 Ok(answer) => return answer,
                 Err(e) => {
                     let early = ["etcdserver: unhealthy cluster", LEARNER_BEHIND].contains(&e.message());
-                    assert!(early && Instant::now() < end, "{path} through {through}: {e}\n{}", self.logs());
+                    assert!(early && Instant::now() < end, "{path} via member {through} failed: {e}\n{}", self.logs());
                 }
             }
             tokio::time::sleep(BREATH).await;
         }
     }
 
-    /// A connection to a member, or to where it will be.
+    /// Returns a client for member `n`. It connects lazily, so the member need not be running yet.
     pub fn wire(&self, n: usize) -> Wire {
         Wire::lazy(&self.url(n), ANSWER)
     }
 
-    /// A connection to a member that asks again while leaders change.
+    /// Returns a client for member `n` that retries requests across leader changes.
     pub fn steady(&self, n: usize) -> Wire {
         Wire::steady(&self.url(n))
     }
 
-    /// What a member says of itself.
+    /// Returns the Status response of member `n`.
     ///
     /// # Errors
-    /// It does not answer.
+    /// Fails if the member does not respond.
     pub async fn status(&self, n: usize) -> Result<pb::StatusResponse, Status> {
         self.wire(n).unary(ask::STATUS, &pb::StatusRequest {}).await
     }
 
-    /// A member's id.
+    /// Returns the member ID of member `n`.
     pub async fn id(&self, n: usize) -> u64 {
         let status: Result<pb::StatusResponse, Status> = self.steady(n).unary(ask::STATUS, &pb::StatusRequest {}).await;
-        status.unwrap_or_else(|e| panic!("member {n}: {e}")).header.expect("answers have headers").member_id
+        status.unwrap_or_else(|e| panic!("member {n}: {e}")).header.expect("response should have a header").member_id
     }
 
-    /// The seat of the leader that all running members follow, in one term.
+    /// Waits until all running members agree on the leader and term, and returns the leader's index.
     pub async fn leader(&self) -> usize {
         let running = self.running();
         self.leader_among(&running).await
     }
 
-    /// The term of the leader that all running members follow.
+    /// Returns the term of the leader that all running members follow.
     pub async fn term(&self) -> u64 {
         let wire = self.steady(self.leader().await);
-        let status: pb::StatusResponse = wire.unary(ask::STATUS, &pb::StatusRequest {}).await.expect("it runs");
+        let status: pb::StatusResponse = wire.unary(ask::STATUS, &pb::StatusRequest {}).await.expect("Status request to the leader failed");
         status.raft_term
     }
 
-    /// Has a member lead, by a transfer where another one does.
+    /// Makes member `n` the leader, transferring leadership if necessary.
     pub async fn let_lead(&self, n: usize) {
         let (request, end) = (pb::MoveLeaderRequest { target_id: self.id(n).await }, Instant::now() + PATIENCE);
         loop {
@@ -392,14 +390,14 @@ impl Seats {
             if leader == n {
                 return;
             }
-            // A vote that a slow disk holds up is too late.
+            // Retry, because a slow disk can delay a vote until the leadership transfer times out.
             let moved: Result<pb::MoveLeaderResponse, Status> =
                 self.wire(leader).unary(ask::MOVE_LEADER, &request).await;
-            assert!(moved.is_ok() || Instant::now() < end, "{leader} does not hand over: {moved:?}\n{}", self.logs());
+            assert!(moved.is_ok() || Instant::now() < end, "member {leader} did not transfer leadership: {moved:?}\n{}", self.logs());
         }
     }
 
-    /// [`Seats::leader`] among some members.
+    /// Like [`TestCluster::leader`], but considers only the given members.
     pub async fn leader_among(&self, seats: &[usize]) -> usize {
         let end = Instant::now() + PATIENCE;
         loop {
@@ -413,35 +411,35 @@ impl Seats {
             if let (Some((n, _)), 1, true) = (leader, views.len(), seen.len() == seats.len()) {
                 return *n;
             }
-            assert!(Instant::now() < end, "no leader that all follow: {views:?}\n{}", self.logs());
+            assert!(Instant::now() < end, "members did not agree on a leader: {views:?}\n{}", self.logs());
             tokio::time::sleep(BREATH).await;
         }
     }
 
-    /// Puts through a member; answers the revision.
+    /// Puts `key` via member `n` and returns the revision.
     ///
     /// # Errors
-    /// What the member says, or its silence.
+    /// Returns the member's error, or a timeout error if it does not respond.
     pub async fn put(&self, n: usize, key: &str) -> Result<i64, Status> {
         let wire = Wire::lazy(&self.url(n), crate::wire::PATIENCE);
         let done: pb::PutResponse = wire.unary(ask::PUT, &ask::put(key, "v")).await?;
-        Ok(done.header.expect("answers have headers").revision)
+        Ok(done.header.expect("response should have a header").revision)
     }
 
-    /// Puts through a member until it succeeds; answers the revision.
+    /// Puts `key` via member `n`, retrying until it succeeds, and returns the revision.
     pub async fn put_soon(&self, n: usize, key: &str) -> i64 {
         let (wire, end) = (self.wire(n), Instant::now() + PATIENCE);
         loop {
             let done: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put(key, "v")).await;
             match done {
-                Ok(done) => return done.header.expect("answers have headers").revision,
-                Err(e) => assert!(Instant::now() < end, "{key} through {n}: {e}\n{}", self.logs()),
+                Ok(done) => return done.header.expect("response should have a header").revision,
+                Err(e) => assert!(Instant::now() < end, "put of {key} via member {n} failed: {e}\n{}", self.logs()),
             }
             tokio::time::sleep(BREATH).await;
         }
     }
 
-    /// Writes through each running member, waits until all have applied all, and compares what they hold.
+    /// Writes a key via each running member, waits until all members have applied the writes, and asserts that their KV hashes match.
     pub async fn agree(&self) {
         let mut revision = 0;
         for n in self.running() {
@@ -450,19 +448,19 @@ impl Seats {
         self.agree_at(revision).await;
     }
 
-    /// Waits until all running members have applied a revision, and compares what they hold there.
+    /// Waits until all running members have applied `revision`, and asserts that their KV hashes at that revision match.
     pub async fn agree_at(&self, revision: i64) {
         let mut hashes = BTreeSet::new();
         for n in self.running() {
             self.reaches(n, revision).await;
             let hash: Result<pb::HashKvResponse, Status> =
                 self.steady(n).unary(ask::HASH_KV, &ask::hash_kv(revision)).await;
-            let hash = hash.unwrap_or_else(|e| panic!("HashKV of {n}: {e}"));
-            // 3.5 does not say of which revision its hash is.
+            let hash = hash.unwrap_or_else(|e| panic!("HashKV failed on member {n}: {e}"));
+            // etcd 3.5 does not report `hash_revision`.
             assert!([0, revision].contains(&hash.hash_revision), "{hash:?}");
             hashes.insert((hash.hash, hash.compact_revision));
         }
-        assert_eq!(hashes.len(), 1, "members differ at {revision}: {hashes:?}\n{}", self.logs());
+        assert_eq!(hashes.len(), 1, "member hashes differ at revision {revision}: {hashes:?}\n{}", self.logs());
     }
 
     /// Waits until a member has applied a revision.
@@ -474,12 +472,12 @@ impl Seats {
             if reached >= Some(revision) {
                 return;
             }
-            assert!(Instant::now() < end, "{n} is not at {revision}: {status:?}\n{}", self.logs());
+            assert!(Instant::now() < end, "member {n} did not reach revision {revision}: {status:?}\n{}", self.logs());
             tokio::time::sleep(BREATH).await;
         }
     }
 
-    /// The ends of all logs, for a test that fails.
+    /// Returns the last 40 log lines of each running member, for use in failure messages.
     pub fn logs(&self) -> String {
         let end = |server: &Server| {
             let log = server.log();

@@ -1,10 +1,10 @@
-//! A way to a server that can be cut and opened again: connections end, and new ones end at once.
+//! A TCP proxy that can simulate an outage by closing existing connections and immediately closing new ones.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Passes connections on to one address.
+/// A TCP proxy that forwards all connections to one address.
 #[derive(Debug)]
 pub struct Forwarder {
     address: SocketAddr,
@@ -15,7 +15,7 @@ pub struct Forwarder {
 struct State {
     cut: bool,
     ended: bool,
-    /// Both sides of every connection so far.
+    /// The client-side and server-side sockets of all forwarded connections.
     streams: Vec<TcpStream>,
 }
 
@@ -24,13 +24,13 @@ fn with<T>(state: &Mutex<State>, change: impl FnOnce(&mut State) -> T) -> T {
 }
 
 impl Forwarder {
-    /// Listens on a free port. `to`: `host:port`.
+    /// Listens on a free port and forwards connections to `to`, given as `host:port`.
     ///
     /// # Panics
-    /// There is no free port.
+    /// Panics if no port is free.
     pub fn start(to: &str) -> Forwarder {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("the loopback interface has free ports");
-        let address = listener.local_addr().expect("it listens");
+        let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
+        let address = listener.local_addr().expect("listener should have a local address");
         let state = Arc::new(Mutex::new(State::default()));
         let (shared, to) = (state.clone(), to.to_owned());
         std::thread::spawn(move || {
@@ -38,30 +38,30 @@ impl Forwarder {
                 if with(&shared, |state| state.ended) {
                     return;
                 }
-                // Whoever can't be passed on sees his connection end.
+                // If forwarding fails, the client sees its connection close.
                 drop(stream.and_then(|stream| pass_on(stream, &to, &shared)));
             }
         });
         Forwarder { address, state }
     }
 
-    /// Where clients go.
+    /// Returns the proxy URL that clients connect to.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// Ends all connections, and new ones as they come.
+    /// Closes all connections, and closes new ones immediately until `open` is called.
     pub fn cut(&self) {
         with(&self.state, |state| {
             state.cut = true;
             for stream in state.streams.drain(..) {
-                // It may have ended by itself.
+                // Ignore the error, because the connection may already be closed.
                 drop(stream.shutdown(Shutdown::Both));
             }
         });
     }
 
-    /// Passes new connections on again.
+    /// Resumes forwarding new connections.
     pub fn open(&self) {
         with(&self.state, |state| state.cut = false);
     }
@@ -71,7 +71,7 @@ impl Drop for Forwarder {
     fn drop(&mut self) {
         self.cut();
         with(&self.state, |state| state.ended = true);
-        // The listener wakes up, and ends.
+        // Wake the accept thread so that it exits.
         drop(TcpStream::connect(self.address));
     }
 }
@@ -86,7 +86,7 @@ fn pass_on(client: TcpStream, to: &str, state: &Mutex<State>) -> io::Result<()> 
     if !is_cut {
         for (mut from, mut to) in [(client.try_clone()?, server.try_clone()?), (server, client)] {
             std::thread::spawn(move || {
-                // The end of one direction is the end of both: no client here half-closes.
+                // Close both directions when either ends, because no test client half-closes its connection.
                 drop(io::copy(&mut from, &mut to));
                 drop(to.shutdown(Shutdown::Both));
                 drop(from.shutdown(Shutdown::Both));

@@ -1,4 +1,4 @@
-//! HTTP/2 by hand, for what no decent client sends: frames of any bytes on a bare socket.
+//! Raw HTTP/2 frames on a plain socket, for sending input that no conforming client would send.
 //!
 //! ```text
 //! | length 3 | type 1 | flags 1 | stream 4 | payload … |      big endian, RFC 9113 section 4.1
@@ -8,7 +8,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// What a client's HTTP/2 connection begins with.
+/// The HTTP/2 client connection preface.
 pub const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 // Frame types.
@@ -18,9 +18,9 @@ pub const RST_STREAM: u8 = 3;
 const SETTINGS: u8 = 4;
 pub const GOAWAY: u8 = 7;
 
-/// One frame.
+/// Encodes one HTTP/2 frame.
 pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).expect("a test's frame is small");
+    let length = u32::try_from(payload.len()).expect("frame length should fit in u32");
     let mut frame = length.to_be_bytes()[1..].to_vec();
     frame.extend_from_slice(&[kind, flags]);
     frame.extend_from_slice(&stream.to_be_bytes());
@@ -28,39 +28,39 @@ pub fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// The preface and empty settings.
+/// Returns the connection preface followed by an empty SETTINGS frame.
 pub fn greeting() -> Vec<u8> {
     [PREFACE.to_vec(), frame(4, 0, 0, &[])].concat()
 }
 
-/// What a server sends first: the payload of its SETTINGS.
+/// Connects to `address` and returns the payload of the server's initial SETTINGS frame.
 ///
 /// # Panics
-/// When it sends something else, or nothing within two minutes.
+/// Panics if the server sends another frame first, or nothing within two minutes.
 pub fn announced(address: &str) -> Vec<u8> {
-    let mut stream = TcpStream::connect(address).expect("the server listens");
+    let mut stream = TcpStream::connect(address).expect("failed to connect to the server");
     stream.set_read_timeout(Some(Duration::from_secs(120))).expect("a nonzero timeout is valid");
-    stream.write_all(&greeting()).expect("the server reads");
+    stream.write_all(&greeting()).expect("failed to send the connection preface");
     let mut head = [0; 9];
-    stream.read_exact(&mut head).expect("a frame");
-    assert_eq!(head[3], 4, "SETTINGS come first");
+    stream.read_exact(&mut head).expect("failed to read the frame header");
+    assert_eq!(head[3], 4, "the first frame should be SETTINGS");
     let mut settings = vec![0; usize::from(head[2])];
-    stream.read_exact(&mut settings).expect("the whole frame");
+    stream.read_exact(&mut settings).expect("failed to read the frame payload");
     settings
 }
 
-/// A ping that wants an answer.
+/// Returns a PING frame that the server must acknowledge.
 pub fn ping() -> Vec<u8> {
     frame(6, 0, 0, &[7; 8])
 }
 
-/// One header field, literal and not indexed (RFC 7541 section 6.2.2); name and value below 127 bytes.
+/// Encodes an HPACK literal header field without indexing (RFC 7541 section 6.2.2). The name and value must each be shorter than 127 bytes.
 pub fn field(name: &str, value: &str) -> Vec<u8> {
-    let length = |text: &str| u8::try_from(text.len()).ok().filter(|n| *n < 127).expect("a short text");
+    let length = |text: &str| u8::try_from(text.len()).ok().filter(|n| *n < 127).expect("header name and value should be shorter than 127 bytes");
     [&[0, length(name)], name.as_bytes(), &[length(value)], value.as_bytes()].concat()
 }
 
-/// HEADERS of a gRPC call; the request goes on.
+/// Returns the HEADERS frame that starts a gRPC call and leaves the stream open.
 pub fn call(stream: u32, path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     let always = [
         (":method", "POST"),
@@ -74,7 +74,7 @@ pub fn call(stream: u32, path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     frame(1, 4, stream, &block)
 }
 
-/// What a server did on one connection.
+/// How a server reacted on a connection: whether it sent GOAWAY and whether it closed the connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fate {
     /// Error code and debug data of the last GOAWAY.
@@ -82,13 +82,13 @@ pub struct Fate {
     pub closed: bool,
 }
 
-/// Sends the bytes and reads until the server closes, or says nothing for as long as given.
+/// Sends `bytes` on a new connection and reads until the server closes it or is silent for `timeout`.
 pub fn fate(address: &str, bytes: &[u8], patience: Duration) -> Fate {
-    let mut stream = TcpStream::connect(address).expect("the server listens");
+    let mut stream = TcpStream::connect(address).expect("failed to connect to the server");
     stream.set_read_timeout(Some(patience)).expect("a nonzero timeout is valid");
-    let mut writer = stream.try_clone().expect("a socket can be shared");
+    let mut writer = stream.try_clone().expect("failed to clone the socket");
     let bytes = bytes.to_vec();
-    // A server may stop reading, and close, before all is sent: that is one of the fates.
+    // Ignore write errors, because the server may legitimately close the connection before it has read everything.
     let writing = std::thread::spawn(move || drop(writer.write_all(&bytes)));
     let mut answer = Vec::new();
     let closed = match stream.read_to_end(&mut answer) {
@@ -96,7 +96,7 @@ pub fn fate(address: &str, bytes: &[u8], patience: Duration) -> Fate {
         Err(e) => !matches!(e.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
     };
     drop(stream.shutdown(std::net::Shutdown::Both));
-    writing.join().expect("it does not panic");
+    writing.join().expect("writer thread panicked");
     Fate { goaway: last_goaway(&answer), closed }
 }
 
@@ -129,17 +129,17 @@ pub struct Received {
 /// How the server ended a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// With at least one message.
+    /// The server sent at least one response message.
     Served,
-    /// With a status and no message.
+    /// The server returned a status without a response message.
     Refused,
-    /// With RST_STREAM.
+    /// The server reset the stream with RST_STREAM.
     Reset,
 }
 
 /// Returns DATA frames that carry one gRPC message and, if `is_last`, end the stream.
 pub fn message_frames(stream: u32, is_compressed: bool, message: &[u8], is_last: bool) -> Vec<u8> {
-    let length = u32::try_from(message.len()).expect("a test's message is small");
+    let length = u32::try_from(message.len()).expect("message length should fit in u32");
     let bytes = [&[u8::from(is_compressed)], &length.to_be_bytes()[..], message].concat();
     let chunks = bytes.chunks(16 << 10);
     let last = chunks.len() - 1;
@@ -161,7 +161,7 @@ impl RawConnection {
 
     /// Connects with the largest flow-control windows and waits until the server has acknowledged the settings.
     pub fn open(address: &str) -> RawConnection {
-        let stream = TcpStream::connect(address).expect("the server listens");
+        let stream = TcpStream::connect(address).expect("failed to connect to the server");
         stream.set_read_timeout(Some(Duration::from_secs(120))).expect("a nonzero timeout is valid");
         let mut connection = RawConnection(stream);
         let increment = (Self::WINDOW_MAX - 65_535).to_be_bytes();

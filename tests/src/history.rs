@@ -1,12 +1,11 @@
-//! Loads with a memory of their own: what was acknowledged, what may have happened, and what the store must hold.
+//! A write workload with a model of the store, which tracks acknowledged writes and writes with an unknown outcome.
 //!
-//! Workers write concurrently, each to keys of its own, and write down every acknowledgement. Afterwards the server's
-//! own history is read back by a watch and judged:
+//! Workers write concurrently to disjoint keys and record every acknowledgment. Afterwards, the server's history is read back with a watch and verified:
 //!
-//! * every acknowledged write is there, at the revision of its answer, with its content;
-//! * every event belongs to a write that was asked for (an unanswered one may or may not have happened);
-//! * all keys, with revisions, versions and leases, equal a model that replayed the events;
-//! * HashKV equals the model's own sum over its records.
+//! * Every acknowledged write is present with the right content, at the revision in its response.
+//! * Every event belongs to a write that was sent. A write without a response may or may not have been applied.
+//! * All keys, with their revisions, versions and leases, match a model that replayed the events.
+//! * HashKV matches the hash computed from the model's records.
 
 use crate::ask::{self, Op};
 use crate::process::Server;
@@ -21,72 +20,71 @@ use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 use tonic::Status;
 
-/// Keys of one worker.
+/// Number of keys per worker.
 const KEYS: u64 = 12;
-/// A key that is never deleted: with no live key at all HashKV's filter is off and the sum depends on timing.
+/// A key that is never deleted. Without any live key, HashKV does not filter out compacted revisions, so the hash would depend on timing.
 const ANCHOR: &str = "anchor";
-/// Leases that workers attach keys to; granted once, for a time longer than any test.
+/// Number of leases that workers attach keys to. They are granted once, with a TTL longer than any test.
 const LEASES: i64 = 3;
 
-/// What a worker asked for: the events it must see if it happened. `None` deletes.
+/// A write sent by a worker, as the key changes it causes if applied. A value of `None` is a delete.
 #[derive(Clone, Debug)]
 struct Write {
     changes: Vec<(Bytes, Option<Bytes>)>,
 }
 
-/// What the workers know.
+/// The record of writes and compactions that the workers share.
 #[derive(Debug, Default)]
 struct Journal {
-    /// By revision of the answer.
+    /// Acknowledged writes, keyed by the revision in the response.
     acknowledged: BTreeMap<i64, Write>,
-    /// Asked for and not answered, or answered with an error that leaves it open.
+    /// Writes that got no response or an error, and so may or may not have been applied.
     open: Vec<Write>,
-    /// Newest revision below which nothing is needed any more.
+    /// Highest revision that may be compacted, because everything up to it has been verified.
     compactable: i64,
     compacted: i64,
 }
 
-/// A store as it must be.
+/// A model of the expected store contents.
 #[derive(Debug, Default)]
 pub struct History {
-    /// The newest that was verified.
+    /// The latest verified revision.
     pub revision: i64,
     live: BTreeMap<Bytes, KeyValue>,
-    /// Every record ever written: (main, sub) → tombstone, bytes.
+    /// Every MVCC record ever written. Maps (main revision, sub revision) to the tombstone flag and the key-value pair.
     records: BTreeMap<(i64, i64), (bool, KeyValue)>,
     journal: Arc<Mutex<Journal>>,
     seed: u64,
     rounds: u64,
-    /// Acknowledged writes that were verified.
+    /// Number of acknowledged writes verified so far.
     pub verified: u64,
 }
 
 impl History {
-    /// A history of its own.
+    /// Creates an empty model whose workload is derived from `seed`.
     pub fn new(seed: u64) -> History {
         History { revision: 1, seed, ..History::default() }
     }
 
-    /// Writes the anchor and grants the leases, once.
+    /// Writes the key that is never deleted, grants the leases, and verifies the server. Call once, on a fresh server.
     pub async fn found(&mut self, server: &Server) {
         self.found_keys(server).await;
         self.verify(server).await;
     }
 
-    /// [`History::found`] on a server of another version.
+    /// Like [`History::init`], but skips verification, for a server of another etcd version.
     pub async fn found_keys(&mut self, server: &Server) {
         let wire = Wire::connect(&server.client_url()).await;
         for id in 1..=LEASES {
             let granted: Result<pb::LeaseGrantResponse, Status> =
                 wire.unary(ask::GRANT, &ask::grant(id, 100_000)).await;
-            granted.expect("a fresh server grants leases");
+            granted.expect("LeaseGrant failed on a fresh server");
         }
         let put: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put(ANCHOR, "holds")).await;
-        put.expect("a fresh server takes a put");
+        put.expect("Put failed on a fresh server");
     }
 
-    /// Starts `workers` that write until told to stop or the server is gone. Compactions, snapshots and
-    /// defragmentations are thrown in.
+    /// Starts `workers` tasks that write until they are stopped or the server fails. Another task randomly requests compactions, database snapshots and defragmentations.
     pub fn load(&mut self, server: &Server, workers: u64) -> Load {
         self.rounds += 1;
         let (stop, stopped) = watch::channel(false);
@@ -100,7 +98,7 @@ impl History {
         Load { stop, tasks }
     }
 
-    /// Judges the server. Panics with what is wrong.
+    /// Verifies the server against the model, and panics on any mismatch.
     pub async fn verify(&mut self, server: &Server) {
         let wire = Wire::connect(&server.client_url()).await;
         let now = revision(&wire).await;
@@ -108,7 +106,7 @@ impl History {
         self.compare_hash(&wire).await;
     }
 
-    /// [`History::verify`] without the hash: older versions compute another.
+    /// Like [`History::verify`], but skips HashKV, because older etcd versions compute the hash differently.
     pub async fn verify_keys(&mut self, server: &Server) {
         let wire = Wire::connect(&server.client_url()).await;
         let now = revision(&wire).await;
@@ -120,12 +118,12 @@ impl History {
         self.replay(wire, now).await;
         self.compare_journal(now);
         self.compare_keys(wire).await;
-        let mut journal = self.journal.lock().expect("workers do not panic");
+        let mut journal = self.journal.lock().expect("journal mutex poisoned");
         journal.compactable = now;
         self.revision = now;
     }
 
-    /// The model's HashKV at `revision` on a store compacted at `compacted` (−1: never).
+    /// Returns the expected HashKV at `revision` for a store compacted at `compacted` (-1 if never compacted).
     pub fn hash(&self, revision: i64, compacted: i64) -> u32 {
         let mut newest: BTreeMap<&Bytes, ((i64, i64), bool)> = BTreeMap::new();
         for (at, (tombstone, kv)) in self.records.range(..=(revision, i64::MAX)) {
@@ -161,26 +159,26 @@ impl History {
         let mut seen = self.revision;
         while seen < now {
             let response: pb::WatchResponse =
-                stream.next().await.expect("the watch goes on").expect("the watch does not end");
-            assert!(!response.canceled, "the history from {start_revision} is gone: {response:?}");
+                stream.next().await.expect("watch stream failed").expect("watch stream ended early");
+            assert!(!response.canceled, "watch from revision {start_revision} was canceled: {response:?}");
             for event in response.events {
                 let main = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
-                assert!(main >= seen, "events go back from {seen} to {main}");
+                assert!(main >= seen, "event revision decreased from {seen} to {main}");
                 let sub = self.records.range((main, 0)..=(main, i64::MAX)).count();
                 seen = main;
                 self.apply(event, i64::try_from(sub).unwrap_or(i64::MAX));
             }
         }
-        assert_eq!(seen, now, "the watch ends at the store's revision");
+        assert_eq!(seen, now, "the last event should be at the store's current revision");
     }
 
     fn apply(&mut self, event: Event, sub: i64) {
         let deleted = event.r#type() == EventType::Delete;
-        let kv = event.kv.expect("an event has a key");
+        let kv = event.kv.expect("event should have a key-value pair");
         let at = (kv.mod_revision, sub);
         let before = self.live.get(&kv.key);
         if deleted {
-            assert!(before.is_some(), "a delete event of a key that was not there: {kv:?}");
+            assert!(before.is_some(), "delete event for a nonexistent key: {kv:?}");
             self.live.remove(&kv.key);
             let tombstone = KeyValue { key: kv.key, ..KeyValue::default() };
             self.records.insert(at, (true, tombstone));
@@ -194,7 +192,7 @@ impl History {
     }
 
     fn compare_journal(&mut self, now: i64) {
-        let mut journal = self.journal.lock().expect("workers do not panic");
+        let mut journal = self.journal.lock().expect("journal mutex poisoned");
         let mut open = std::mem::take(&mut journal.open);
         let acknowledged = std::mem::take(&mut journal.acknowledged);
         drop(journal);
@@ -202,37 +200,37 @@ impl History {
             if acknowledged.contains_key(&main) || self.changes_at(main) == anchor() {
                 continue;
             }
-            // A write that nobody was told of: fine if it was asked for, once, and is whole.
+            // An unacknowledged write is valid if a worker sent it and it was applied exactly once and completely.
             let found = self.changes_at(main);
             let at = open.iter().position(|write| is_part(&found, &write.changes));
-            let at = at.unwrap_or_else(|| panic!("revision {main} holds what nobody asked for: {found:?}"));
+            let at = at.unwrap_or_else(|| panic!("revision {main} contains changes that no worker requested: {found:?}"));
             open.swap_remove(at);
         }
         for (main, write) in acknowledged {
-            assert!(main <= now, "an acknowledged write at {main} is lost: the store ends at {now}: {write:?}");
+            assert!(main <= now, "write acknowledged at revision {main} was lost, the store is at revision {now}: {write:?}");
             let found = self.changes_at(main);
-            assert_eq!(found, write.changes, "the write acknowledged at {main}");
+            assert_eq!(found, write.changes, "stored changes differ from the write acknowledged at revision {main}");
             self.verified += 1;
         }
     }
 
-    /// What happened at one revision, in order.
+    /// Returns the key changes at revision `main`, in order.
     fn changes_at(&self, main: i64) -> Vec<(Bytes, Option<Bytes>)> {
         let records = self.records.range((main, 0)..=(main, i64::MAX));
         records.map(|(_, (tombstone, kv))| (kv.key.clone(), (!tombstone).then(|| kv.value.clone()))).collect()
     }
 
     async fn compare_keys(&self, wire: &Wire) {
-        let held: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("a range is answered");
+        let held: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("Range failed");
         let model: Vec<&KeyValue> = self.live.values().collect();
         let held: Vec<&KeyValue> = held.kvs.iter().collect();
-        assert_eq!(held, model, "all keys");
+        assert_eq!(held, model, "the server's keys differ from the model");
     }
 
     async fn compare_hash(&self, wire: &Wire) {
-        let answer: pb::HashKvResponse = wire.unary(ask::HASH_KV, &ask::hash_kv(0)).await.expect("a hash is answered");
+        let answer: pb::HashKvResponse = wire.unary(ask::HASH_KV, &ask::hash_kv(0)).await.expect("HashKV failed");
         let model = self.hash(answer.hash_revision, answer.compact_revision);
-        assert_eq!(answer.hash, model, "HashKV at {} compacted {}", answer.hash_revision, answer.compact_revision);
+        assert_eq!(answer.hash, model, "HashKV differs from the model at revision {} (compacted at {})", answer.hash_revision, answer.compact_revision);
     }
 }
 
@@ -240,7 +238,7 @@ fn anchor() -> Vec<(Bytes, Option<Bytes>)> {
     vec![(Bytes::from_static(ANCHOR.as_bytes()), Some(Bytes::from_static(b"holds")))]
 }
 
-/// All of a write but deletes of keys that were absent.
+/// Returns whether `found` contains exactly the `requested` changes. Deletes may be missing, because deleting a nonexistent key produces no event.
 fn is_part(found: &[(Bytes, Option<Bytes>)], asked: &[(Bytes, Option<Bytes>)]) -> bool {
     let puts =
         |changes: &[(Bytes, Option<Bytes>)]| changes.iter().filter(|c| c.1.is_some()).cloned().collect::<Vec<_>>();
@@ -248,35 +246,34 @@ fn is_part(found: &[(Bytes, Option<Bytes>)], asked: &[(Bytes, Option<Bytes>)]) -
 }
 
 async fn revision(wire: &Wire) -> i64 {
-    let answer: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get(ANCHOR)).await.expect("a range is answered");
-    answer.header.expect("answers have headers").revision
+    let answer: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get(ANCHOR)).await.expect("Range failed");
+    answer.header.expect("response should have a header").revision
 }
 
-/// Workers at work.
+/// Handle to the running workload tasks.
 pub struct Load {
     stop: watch::Sender<bool>,
     tasks: tokio::task::JoinSet<()>,
 }
 
 impl Load {
-    /// Ends the workers and waits for them.
+    /// Stops the workers and waits for them to finish.
     pub async fn end(mut self) {
         self.stop.send_replace(true);
         while let Some(done) = self.tasks.join_next().await {
-            done.expect("workers do not panic");
+            done.expect("worker panicked");
         }
     }
 }
 
 async fn work(url: String, worker: u64, mut rng: Rng, journal: Arc<Mutex<Journal>>, stopped: watch::Receiver<bool>) {
     let wire = Wire::connect(&url).await;
-    // What this worker's keys hold, as far as it knows: deletes of absent keys change nothing.
     let mut count = 0u64;
     while !*stopped.borrow() {
         count += 1;
         let (request, write) = next_write(worker, &mut rng, count);
         let answer: Result<pb::TxnResponse, Status> = wire.unary(ask::TXN, &request).await;
-        let mut journal = journal.lock().expect("workers do not panic");
+        let mut journal = journal.lock().expect("journal mutex poisoned");
         match answer {
             Ok(answer) => {
                 let deleted = answer.responses.iter().any(|r| {
@@ -298,7 +295,7 @@ async fn work(url: String, worker: u64, mut rng: Rng, journal: Arc<Mutex<Journal
     }
 }
 
-/// One transaction: one or two puts, maybe a delete of another key.
+/// Generates a random transaction with up to two puts and possibly a delete of another key.
 fn next_write(worker: u64, rng: &mut Rng, count: u64) -> (pb::TxnRequest, Write) {
     let own = |n: u64| format!("w{worker}/{n:02}");
     let (mut ops, mut changes) = (Vec::new(), Vec::new());
@@ -324,7 +321,7 @@ fn next_write(worker: u64, rng: &mut Rng, count: u64) -> (pb::TxnRequest, Write)
     (ask::txn(vec![], ops, vec![]), Write { changes })
 }
 
-/// What operators do meanwhile.
+/// Requests compactions, defragmentations and database snapshots at random while the workers write.
 async fn upkeep(url: String, mut rng: Rng, journal: Arc<Mutex<Journal>>, stopped: watch::Receiver<bool>) {
     let wire = Wire::connect(&url).await;
     while !*stopped.borrow() {
@@ -333,7 +330,7 @@ async fn upkeep(url: String, mut rng: Rng, journal: Arc<Mutex<Journal>>, stopped
         match rng.below(4) {
             0 | 1 => {
                 let (from, to) = {
-                    let journal = journal.lock().expect("workers do not panic");
+                    let journal = journal.lock().expect("journal mutex poisoned");
                     (journal.compacted, journal.compactable)
                 };
                 let target = from + i64::try_from(rng.below(u64::try_from(to - from).unwrap_or(0) + 1)).unwrap_or(0);
@@ -342,8 +339,8 @@ async fn upkeep(url: String, mut rng: Rng, journal: Arc<Mutex<Journal>>, stopped
                 }
                 let request = pb::CompactionRequest { revision: target, physical: rng.one_in(2) };
                 let done: Result<pb::CompactionResponse, Status> = wire.unary(ask::COMPACT, &request).await;
-                // Maybe it happened even so.
-                journal.lock().expect("workers do not panic").compacted = target;
+                // The compaction may have been applied even if the request failed.
+                journal.lock().expect("journal mutex poisoned").compacted = target;
                 if done.is_err_and(|e| e.code() != tonic::Code::OutOfRange) {
                     return;
                 }

@@ -1,25 +1,25 @@
-//! Below gRPC: plain HTTP/1.1 questions and hand-made HTTP/2 requests.
+//! Low-level HTTP clients: plain HTTP/1.1 requests, and HTTP/2 requests with arbitrary headers.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use bytes::Bytes;
 
-/// The status line and body of `GET path` over HTTP/1.1.
+/// Sends `GET path` over HTTP/1.1 and returns the status line and the body.
 pub fn get(address: &str, path: &str) -> (String, String) {
     exchange(address, &format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"))
 }
 
-/// Sends `request` as it is and reads until the server closes.
+/// Sends `request` verbatim and reads until the server closes the connection. Returns the status line and the body.
 pub fn exchange(address: &str, request: &str) -> (String, String) {
     exchange_bytes(address, request.as_bytes())
 }
 
-/// [`exchange`] of what is no text.
+/// Like [`exchange`], but for a request that is not valid UTF-8.
 pub fn exchange_bytes(address: &str, request: &[u8]) -> (String, String) {
-    let mut stream = TcpStream::connect(address).expect("the server listens");
+    let mut stream = TcpStream::connect(address).expect("failed to connect to the server");
     stream.set_read_timeout(Some(crate::wire::PATIENCE)).expect("a nonzero timeout is valid");
-    stream.write_all(request).expect("the server reads");
+    stream.write_all(request).expect("failed to send the request");
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer);
     let answer = String::from_utf8_lossy(&answer).into_owned();
@@ -27,17 +27,17 @@ pub fn exchange_bytes(address: &str, request: &[u8]) -> (String, String) {
     (head.lines().next().unwrap_or_default().to_owned(), body.to_owned())
 }
 
-/// What came back for a hand-made HTTP/2 request.
+/// Summary of the response to a raw HTTP/2 request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Answer {
     pub status: u16,
-    /// `content-type`, `grpc-status`, `grpc-message`, `grpc-encoding` of headers and trailers, where present.
+    /// The `content-type`, `grpc-status`, `grpc-message` and `grpc-encoding` fields found in the headers and trailers.
     pub fields: Vec<(String, String)>,
-    /// Whether a body came with it, and its first byte (gRPC's compression flag).
+    /// First byte of the body (the gRPC compression flag), or `None` if the body is empty.
     pub body: Option<u8>,
 }
 
-/// One POST over h2c with exactly these headers and this body.
+/// Sends a POST request over cleartext HTTP/2 with exactly the given headers and body.
 pub async fn post(address: &str, path: &str, headers: &[(&str, &str)], body: Bytes) -> Result<Answer, String> {
     let talk = async {
         let tcp = tokio::net::TcpStream::connect(address).await.map_err(|error| error.to_string())?;
@@ -47,7 +47,7 @@ pub async fn post(address: &str, path: &str, headers: &[(&str, &str)], body: Byt
         driver.abort();
         answer
     };
-    tokio::time::timeout(crate::wire::PATIENCE, talk).await.unwrap_or_else(|_| Err("no answer".to_owned()))
+    tokio::time::timeout(crate::wire::PATIENCE, talk).await.unwrap_or_else(|_| Err("timed out waiting for a response".to_owned()))
 }
 
 async fn talk(
@@ -62,7 +62,7 @@ async fn talk(
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    let request = request.body(()).expect("the harness makes valid headers");
+    let request = request.body(()).expect("test request headers should be valid");
     let (response, mut stream) = client.send_request(request, false)?;
     stream.send_data(body, true)?;
     let (head, mut body) = response.await?.into_parts();
@@ -82,9 +82,9 @@ async fn talk(
 impl Answer {
     fn keep(&mut self, headers: &http::HeaderMap) {
         for name in ["content-type", "grpc-status", "grpc-message", "grpc-encoding"] {
-            // An empty message says nothing; grpc-go sends it, others don't.
+            // Skip empty values, because grpc-go sends an empty `grpc-message` where other servers omit it.
             if let Some(value) = headers.get(name).filter(|v| !v.is_empty()) {
-                // Percent signs protect what servers like: the text is what counts.
+                // Servers differ in which characters they percent-encode, so compare the decoded text.
                 let text = String::from_utf8_lossy(value.as_bytes()).replace("%20", " ").replace("%22", "\"");
                 self.fields.push((name.to_owned(), text));
             }

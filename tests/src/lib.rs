@@ -1,24 +1,21 @@
-//! Black-box harness: real server processes, asked over the wire, compared with Go etcd.
+//! Black-box test harness. It starts real server processes, sends them requests over the network, and compares the responses with those of Go etcd.
 //!
-//! * [`script`] holds the conversations that are held with both servers; [`ask`] the words they are made of.
-//! * [`history`] generates seeded loads with a model of what must be there afterwards.
-//! * [`places`] finds our binary and the reference ones; [`temp`] owns scratch folders.
-//! * [`process`] starts, stops and kills servers and runs command-line tools; [`cluster`] starts several at once.
-//! * [`program`] runs something beside a test and talks with it; [`forwarder`] is a way to a server that can be cut.
-//! * [`net`] gives members networks of their own; [`recorder`] is a load that writes down what it was told, and
-//!   [`linear`] judges it: could one store have said that?
-//! * [`pace`] tells how long others wait while somebody misbehaves.
-//! * [`wire`] is a gRPC client that knows no service: path in, bytes out; so every error text, message order
-//!   and malformed request is under the test's control. [`http`] does the same below gRPC.
-//! * [`web`] is HTTP/1.1 as curl speaks it.
-//! * [`scrape`] takes a page of metrics apart.
-//! * [`frames`] is HTTP/2 by hand, for what no decent client sends.
-//! * [`record`] writes down what one server answered, with ids and clocks taken out, and compares two records.
+//! * [`script`] contains the request sequences that run against both servers, and [`request`] has the request builders.
+//! * [`history`] generates seeded workloads and a model of the expected store contents.
+//! * [`paths`] locates the oxetcd and Go etcd binaries, and [`temp`] manages temporary directories.
+//! * [`process`] starts, stops and kills servers and runs command-line tools. [`cluster`] manages several members.
+//! * [`program`] runs an interactive child process, and [`forwarder`] is a TCP proxy that can simulate an outage.
+//! * [`net`] puts members in separate network namespaces. [`recorder`] runs a workload and records its responses, and [`linear`] checks them for linearizability.
+//! * [`latency`] measures the latency that well-behaved clients see while another client misbehaves.
+//! * [`wire`] is a raw gRPC client that takes a method path and bytes, so tests control message order, can send malformed requests, and see exact error texts. [`http`] does the same at the HTTP level.
+//! * [`web`] is an HTTP/1.1 client that behaves like curl.
+//! * [`scrape`] parses Prometheus metrics.
+//! * [`frames`] builds raw HTTP/2 frames, including ones that no conforming client sends.
+//! * [`record`] records a server's responses with IDs and times normalized, and compares two such transcripts.
 //!
-//! Invariants: a test needs no fixed port, no sleep and no path of any machine; every process a test started is
-//! gone when the test ends, by its own id.
+//! Invariants: tests need no fixed ports, sleeps or machine-specific paths. Every process that a test starts is killed by PID when the test ends.
 
-/// Says why a test has nothing to do here. Not as `println!` does: of a test that passes nobody would see that.
+/// Reports why a test is skipped. Writes directly to stderr, because the test runner hides the `println!` output of passing tests.
 #[macro_export]
 macro_rules! skipped {
     ($($why:tt)*) => {{

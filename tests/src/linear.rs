@@ -1,63 +1,57 @@
-//! Could one store, doing one thing at a time, have given these answers?
+//! Linearizability checker for key-value histories.
 //!
-//! A history holds concurrent [`Operation`]s on registers. [`check`] judges each key by itself (linearizability is
-//! local, Herlihy & Wing 1990) with a search after Wing & Gong as Lowe improved it: at each return the returning
-//! operation must have taken effect in some order of those that were under way; what was reached is a set of
-//! configurations (content, operations under way that already took effect), and equal ones are visited once.
+//! A history is a list of concurrent [`Operation`]s on registers. [`check`] verifies each key separately, because linearizability is a local property (Herlihy and Wing, 1990). It uses the search of Wing and Gong with Lowe's improvements: when an operation returns, it must have taken effect in some order of the operations in flight. The search keeps a set of configurations (the register value and the in-flight operations that have taken effect) and visits each one once.
 //!
-//! Each write has a value of its own. So an operation without an answer is settled before the search:
-//! * somebody saw its value: it happened, after it was asked and before the first that saw it returned;
-//! * nobody did: whether it happened changes no answer, and it is left out. (A refused swap reports what it found, so it
-//!   is a read; between a write that nobody saw and the next write there is no read.)
+//! Every write uses a unique value, so a write with an unknown outcome can be resolved before the search:
+//! * If its value was observed, it took effect between its invocation and the return of the first operation that observed it.
+//! * Otherwise it affects no response and is dropped. A failed compare-and-swap reports the current value and counts as a read, so no read lies between an unobserved write and the next write.
 //!
-//! etcd's revisions say more than answers do, and [`check`] uses them: a value has one revision (else a write was
-//! applied twice), a revision one write, and what began after another ended has no lower revision, over all keys.
-//! [`check_log`] compares a history with the events that the store kept.
+//! [`check`] also verifies etcd's revisions. Each value has one revision (otherwise a write was applied twice), and each revision belongs to one write. Across all keys, an operation that starts after another has returned must not have a lower revision. [`check_log`] compares a history with the events in the store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
-/// What a client asks of a key.
+/// A client request on a single key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Call {
     Get,
-    /// Writes a value that no other write of the history has.
+    /// Writes a value that is unique within the history.
     Put(u64),
-    /// Writes if the key is as expected, else reads.
+    /// Compare-and-swap: writes `new` if the key matches `expected`, and reads the key otherwise.
     Swap {
         expected: Expected,
         new: u64,
     },
 }
 
-/// What a swap compares.
+/// The condition of a compare-and-swap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
-    /// The value; a key that is not there holds none.
+    /// The expected value, or `None` if the key must not exist.
     Value(Option<u64>),
-    /// The modification revision; 0: not there.
+    /// The expected modification revision, or 0 if the key must not exist.
     Revision(i64),
 }
 
-/// A key's content.
+/// The value and modification revision of a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Content {
     pub value: u64,
     pub revision: i64,
 }
 
-/// What came of a call.
+/// The result of a request, as seen by the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// No answer, or an error that leaves it open: never, or once at any later time.
+    /// The request timed out or failed. It may take effect once at any later time, or never.
     Unknown,
-    /// A put, or a swap that found what it expected.
+    /// The result of a put or a successful compare-and-swap.
     Written { revision: i64 },
-    /// A get, or a swap that did not; `revision` is the store's.
+    /// The result of a get or a failed compare-and-swap. `revision` is the store revision.
     Read { found: Option<Content>, revision: i64 },
 }
 
-/// A call on a key, and what came of it. Times are of one clock, from before the request to after the answer.
+/// A request on one key and its outcome. `start` is taken before sending and `end` after the response, on a clock that all clients share.
 #[derive(Clone, Debug)]
 pub struct Operation {
     pub key: String,
@@ -76,21 +70,22 @@ impl Operation {
     }
 }
 
-/// What was judged.
+/// Operation counts of a history that passed the linearizability check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Judged {
     pub operations: usize,
-    /// Writes that were acknowledged.
+    /// Number of acknowledged writes.
     pub written: usize,
-    /// Operations without an answer, and how many of these happened.
+    /// Number of operations with an unknown outcome.
     pub unknown: usize,
+    /// Number of writes with an unknown outcome whose value another operation observed.
     pub unknown_seen: usize,
 }
 
-/// Judges a history.
+/// Checks that `history` is linearizable and that its revisions are consistent.
 ///
 /// # Errors
-/// What no store can have answered.
+/// Returns a description of the first violation found.
 pub fn check(history: &[Operation]) -> Result<Judged, String> {
     check_order(history)?;
     let mut keys: BTreeMap<&str, Vec<&Operation>> = BTreeMap::new();
@@ -103,7 +98,7 @@ pub fn check(history: &[Operation]) -> Result<Judged, String> {
         let register = Register::new(&operations).map_err(|e| format!("key {key}: {e}"))?;
         for (value, revision) in &register.revisions {
             if let Some(other) = writers.insert(*revision, *value) {
-                return Err(format!("key {key}: revision {revision} is of value {value} and of {other}"));
+                return Err(format!("key {key}: revision {revision} is shared by values {value} and {other}"));
             }
         }
         judged.unknown_seen += register.unknown_seen;
@@ -114,33 +109,33 @@ pub fn check(history: &[Operation]) -> Result<Judged, String> {
     Ok(judged)
 }
 
-/// Compares the acknowledged writes with all events of the store: `(revision, key, value)`.
+/// Compares the acknowledged writes with all events in the store, given as `(revision, key, value)`.
 ///
 /// # Errors
-/// A write that is lost, and an event that nobody asked for or that happened twice.
+/// Fails if an acknowledged write is missing, or if an event was never requested or occurs twice.
 pub fn check_log(history: &[Operation], events: &[(i64, String, u64)]) -> Result<(), String> {
     let asked: BTreeSet<(&str, u64)> =
         history.iter().filter_map(|o| o.writes().map(|value| (o.key.as_str(), value))).collect();
     let mut happened = BTreeMap::new();
     for (revision, key, value) in events {
         if !asked.contains(&(key.as_str(), *value)) {
-            return Err(format!("nobody asked for {key} = {value} of revision {revision}"));
+            return Err(format!("write {key} = {value} at revision {revision} was never requested"));
         }
         if let Some(before) = happened.insert((key.as_str(), *value), *revision) {
-            return Err(format!("{key} = {value} happened at {before} and at {revision}"));
+            return Err(format!("write {key} = {value} was applied twice, at revisions {before} and {revision}"));
         }
     }
     for operation in history {
         let (Outcome::Written { revision }, Some(value)) = (operation.outcome, operation.writes()) else { continue };
         let found = happened.get(&(operation.key.as_str(), value));
         if found != Some(&revision) {
-            return Err(format!("an acknowledged write is lost (the store has it at {found:?}): {operation:?}"));
+            return Err(format!("acknowledged write was lost (revision in the store: {found:?}): {operation:?}"));
         }
     }
     Ok(())
 }
 
-/// Revisions follow real time, over all keys.
+/// Checks that revisions respect real-time order across all keys.
 fn check_order(history: &[Operation]) -> Result<(), String> {
     let answered = || history.iter().filter(|o| o.outcome != Outcome::Unknown);
     let mut starts: Vec<_> = answered().collect();
@@ -148,7 +143,7 @@ fn check_order(history: &[Operation]) -> Result<(), String> {
     let mut ends: Vec<_> = answered().collect();
     ends.sort_by_key(|o| o.till);
     let mut ends = ends.into_iter().peekable();
-    // The newest that had been answered when the next one began.
+    // The operation with the highest revision among those that returned before the current one started.
     let mut newest: Option<(i64, &Operation)> = None;
     for operation in starts {
         while let Some(ended) = ends.next_if(|e| e.till < operation.from) {
@@ -163,13 +158,13 @@ fn check_order(history: &[Operation]) -> Result<(), String> {
             _ => least(operation) < revision,
         };
         if behind {
-            return Err(format!("revisions go back: {operation:?} began after the end of {before:?}"));
+            return Err(format!("revision went backward: {operation:?} started after {before:?} returned"));
         }
     }
     Ok(())
 }
 
-/// The store had reached this revision.
+/// Returns the revision that the store must have reached when `operation` returned.
 fn least(operation: &Operation) -> i64 {
     match operation.outcome {
         Outcome::Unknown => 0,
@@ -178,16 +173,16 @@ fn least(operation: &Operation) -> i64 {
     }
 }
 
-/// What a step does to a register.
+/// The effect of an operation on a register.
 #[derive(Clone, Copy, Debug)]
 enum Effect {
     Read(Option<u64>),
     Write(u64),
-    /// From, to.
+    /// A successful compare-and-swap, with the old and the new value.
     Swap(Option<u64>, u64),
 }
 
-/// An operation that happened, with its effect for certain.
+/// An operation that is known to have taken effect.
 #[derive(Clone, Copy, Debug)]
 struct Step<'a> {
     effect: Effect,
@@ -195,12 +190,12 @@ struct Step<'a> {
     of: &'a Operation,
 }
 
-/// All that happened to one key.
+/// The history of a single key.
 struct Register<'a> {
-    /// Value → its revision, where anybody knows it.
+    /// Maps each value to its revision, if a response reported it.
     revisions: BTreeMap<u64, i64>,
     steps: Vec<Step<'a>>,
-    /// Value → when the first that saw it returned.
+    /// Maps each value to the earliest return time of an operation that observed it.
     seen: BTreeMap<u64, u64>,
     unknown_seen: usize,
 }
@@ -218,7 +213,7 @@ impl<'a> Register<'a> {
         for operation in answered {
             register.take(operation, operation.till)?;
         }
-        // One that was seen may itself have seen another.
+        // Repeat, because an observed compare-and-swap proves that the write of its expected value also took effect.
         while let Some((at, till)) = register.first_seen(&open) {
             register.take(open.swap_remove(at), till)?;
             register.unknown_seen += 1;
@@ -232,14 +227,14 @@ impl<'a> Register<'a> {
             (Call::Get | Call::Swap { .. }, Outcome::Read { found, .. }) => Effect::Read(found.map(|c| c.value)),
             (Call::Put(value), Outcome::Written { .. } | Outcome::Unknown) => Effect::Write(value),
             (Call::Swap { expected, new }, Outcome::Written { .. } | Outcome::Unknown) => {
-                Effect::Swap(self.value_of(expected).ok_or_else(|| format!("who told of that revision? {of:?}"))?, new)
+                Effect::Swap(self.value_of(expected).ok_or_else(|| format!("swap expects a revision that no response reported: {of:?}"))?, new)
             }
-            _ => return Err(format!("no answer to such a call: {of:?}")),
+            _ => return Err(format!("outcome is impossible for this request type: {of:?}")),
         };
         if let (Call::Swap { expected, .. }, Effect::Read(found)) = (of.call, effect)
             && self.value_of(expected) == Some(found)
         {
-            return Err(format!("a swap was refused though it found what it expected: {of:?}"));
+            return Err(format!("swap failed although its comparison matched: {of:?}"));
         }
         if let Effect::Read(Some(found)) | Effect::Swap(Some(found), _) = effect {
             let first = self.seen.entry(found).or_insert(till);
@@ -259,7 +254,7 @@ impl<'a> Register<'a> {
         }
     }
 
-    /// An open write that somebody saw, and when the first that saw it returned.
+    /// Finds a write in `pending` whose value was observed. Returns its index and the time at which the first observer returned.
     fn first_seen(&self, open: &[&Operation]) -> Option<(usize, u64)> {
         open.iter().enumerate().find_map(|(at, o)| Some((at, *self.seen.get(&o.writes()?)?)))
     }
@@ -270,17 +265,17 @@ impl<'a> Register<'a> {
             Effect::Read(Some(found)) | Effect::Swap(Some(found), _) => !asked.contains(&found),
             _ => false,
         });
-        odd.map_or(Ok(()), |step| Err(format!("nobody wrote what this found: {:?}", step.of)))
+        odd.map_or(Ok(()), |step| Err(format!("operation observed a value that was never written: {:?}", step.of)))
     }
 }
 
-/// One revision a value: a write that was applied twice shows here.
+/// Maps each value to its revision. Fails if the mapping is not one-to-one, for example because a write was applied twice.
 fn known_revisions(operations: &[&Operation]) -> Result<BTreeMap<u64, i64>, String> {
     let mut revisions = BTreeMap::new();
     let (mut writers, mut values) = (BTreeSet::new(), BTreeMap::new());
     for operation in operations {
         if operation.writes().is_some_and(|value| !writers.insert(value)) {
-            return Err(format!("the test's own fault: two writes have one value: {operation:?}"));
+            return Err(format!("bug in the test: two writes use the same value: {operation:?}"));
         }
         let (value, revision) = match (operation.outcome, operation.writes()) {
             (Outcome::Written { revision }, Some(value)) => (value, revision),
@@ -288,25 +283,25 @@ fn known_revisions(operations: &[&Operation]) -> Result<BTreeMap<u64, i64>, Stri
             _ => continue,
         };
         if *revisions.entry(value).or_insert(revision) != revision {
-            return Err(format!("value {value} has revision {} too: {operation:?}", revisions[&value]));
+            return Err(format!("value {value} also has revision {}: {operation:?}", revisions[&value]));
         }
         if *values.entry(revision).or_insert(value) != value {
-            return Err(format!("revision {revision} has value {} too: {operation:?}", values[&revision]));
+            return Err(format!("revision {revision} also has value {}: {operation:?}", values[&revision]));
         }
     }
     Ok(revisions)
 }
 
-/// A register's content, and which of the steps under way have taken effect.
+/// A search state: the register's value and the set of in-flight operations that have taken effect.
 type Configuration = (Option<u64>, BTreeSet<usize>);
 
-/// Looks for an order that explains all steps.
+/// Searches for a linearization of `steps`.
 fn search(steps: &[Step]) -> Result<(), String> {
-    // Of two at the same instant the call comes first: they overlap.
+    // At equal timestamps, invocations sort before returns, so the operations count as concurrent.
     let mut events: Vec<(u64, bool, usize)> = Vec::with_capacity(2 * steps.len());
     for (n, step) in steps.iter().enumerate() {
         if step.till < step.of.from {
-            return Err(format!("it was seen before it was asked for: {:?}", step.of));
+            return Err(format!("write was observed before it was sent: {:?}", step.of));
         }
         events.extend([(step.of.from, false, n), (step.till, true, n)]);
     }
@@ -328,7 +323,7 @@ fn search(steps: &[Step]) -> Result<(), String> {
     Ok(())
 }
 
-/// All configurations in which step `n` has taken effect.
+/// Returns all search states reachable from `reached` in which operation `n` has taken effect.
 fn returned(
     steps: &[Step],
     open: &BTreeSet<usize>,
@@ -355,7 +350,7 @@ fn returned(
     next
 }
 
-/// The content after an effect, where it can have had it.
+/// Returns the register value after `effect`, or `None` if the effect is impossible with the current value.
 fn after(content: Option<u64>, effect: Effect) -> Option<Option<u64>> {
     match effect {
         Effect::Read(found) => (found == content).then_some(content),
@@ -369,7 +364,7 @@ fn explain(steps: &[Step], open: &BTreeSet<usize>, reached: &BTreeSet<Configurat
     let others: Vec<_> = open.iter().filter(|o| **o != n).map(|o| steps[*o].of).collect();
     let line = |d: &dyn Debug| format!("\n  {d:?}");
     let others: String = others.iter().map(|o| line(o)).collect();
-    format!("no order explains {:?}\nthe key held one of {contents:?}; under way were {others}", steps[n].of)
+    format!("no linearization explains {:?}\npossible values of the key: {contents:?}; operations in flight: {others}", steps[n].of)
 }
 
 #[cfg(test)]

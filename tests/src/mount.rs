@@ -1,4 +1,4 @@
-//! Small disks: a file system in memory of a given size, for members whose disk is to be full. Mounting needs root.
+//! Size-limited tmpfs mounts for disk-full tests. Mounting requires root.
 
 use crate::process::text;
 use std::fs::{self, File};
@@ -6,25 +6,25 @@ use std::io::{ErrorKind, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Bytes that are written at a time to fill a disk, and the size to which it is filled.
+/// Size of each write when filling a disk, in bytes.
 const PIECE: usize = 64 << 10;
 
-/// A mounted file system. It goes with the value.
+/// A mounted tmpfs that is unmounted on drop.
 #[derive(Debug)]
 pub struct SmallDisk {
     path: PathBuf,
 }
 
 impl SmallDisk {
-    /// Mounts so many bytes at a folder, which is made; without what it takes, says so and answers nothing.
+    /// Creates `path` and mounts a tmpfs of `bytes` bytes on it. If that is not possible, reports the test as skipped and returns `None`.
     pub fn mount(path: &Path, bytes: u64) -> Option<SmallDisk> {
         let mounted = SmallDisk::try_mount(path, bytes);
-        mounted.inspect_err(|why| crate::skipped!("no file system can be mounted: {why}")).ok()
+        mounted.inspect_err(|why| crate::skipped!("cannot mount a tmpfs: {why}")).ok()
     }
 
     fn try_mount(path: &Path, bytes: u64) -> Result<SmallDisk, String> {
         if !rustix::process::geteuid().is_root() {
-            return Err("that needs root".to_owned());
+            return Err("root privileges are required".to_owned());
         }
         fs::create_dir_all(path).map_err(|e| e.to_string())?;
         let size = format!("size={bytes}");
@@ -41,9 +41,9 @@ impl SmallDisk {
         self.path.join("ballast")
     }
 
-    /// Takes all the room that is left.
+    /// Uses up all free space by writing a ballast file.
     pub fn fill(&self) {
-        let mut ballast = File::create(self.ballast()).expect("a file takes no room");
+        let mut ballast = File::create(self.ballast()).expect("failed to create the ballast file");
         let piece = vec![7; PIECE];
         loop {
             match ballast.write_all(&piece) {
@@ -54,15 +54,15 @@ impl SmallDisk {
         }
     }
 
-    /// Gives it back.
+    /// Frees the disk space used by `fill`.
     pub fn clear(&self) {
-        fs::remove_file(self.ballast()).expect("the disk was filled");
+        fs::remove_file(self.ballast()).expect("failed to remove the ballast file");
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        // Lazily: a member that is being killed may still hold files.
+        // Unmount lazily, because a member that is being killed may still have files open.
         let _ = Command::new("umount").arg("-l").arg(&self.path).output();
     }
 }

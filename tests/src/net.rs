@@ -1,12 +1,10 @@
-//! Networks of the test's own, so that members can be cut off from one another and have any address.
+//! Network namespaces that let tests partition members and give them arbitrary addresses.
 //!
-//! [`Net::routed`] gives each member a network namespace, joined to a router's namespace by a pair of interfaces. Clients
-//! live at the router ([`run`]), so that they reach every member whatever is cut. A cut is a routing rule that drops what
-//! comes from one member and goes to another: the other way stays open, and connections hang rather than break. A slow
-//! link lets a few kilobytes a second through, and needs `tc`.
-//! [`Net::of_addresses`] is one namespace that has all the addresses of a tutorial.
+//! [`Net::routed`] gives each member its own namespace, connected to a router namespace by a veth pair. Clients run in the router namespace (see [`run`]), so they reach every member during a partition. A partition is a routing rule that drops packets from one member to another. The reverse direction stays open, and connections hang instead of being reset. A slow link is limited to 256 kbit/s and requires `tc`.
 //!
-//! Namespaces need root and the program `ip`. Their names are of this process; they go with the [`Net`].
+//! [`Net::with_addresses`] creates a single namespace with several addresses, such as those used in a tutorial.
+//!
+//! Namespaces require root and the `ip` command. Their names contain the process ID, and they are deleted when the [`Net`] is dropped.
 
 use crate::process::{Launch, text};
 use std::future::Future;
@@ -17,24 +15,24 @@ use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 static NEXT: AtomicU64 = AtomicU64::new(0);
 
-/// Namespaces; the first is the one where clients live.
+/// A set of network namespaces. Clients run in the first one.
 #[derive(Debug)]
 pub struct Net {
     spaces: Vec<String>,
-    /// Whether this system can slow links down.
+    /// Whether this system supports limiting link bandwidth with `tc`.
     pub slows: bool,
 }
 
-/// What a slow link lets through, and how long bytes wait for it before they are dropped.
+/// `tc` arguments for a slow link: its rate, and how long packets may queue before they are dropped.
 const SLOW: [&str; 7] = ["tbf", "rate", "256kbit", "burst", "4kb", "latency", "1s"];
 
 impl Net {
-    /// A router and `members` behind it; without what it takes, says so and answers nothing.
+    /// Creates a router namespace and one namespace per member. If that is not possible, reports the test as skipped and returns `None`.
     pub fn routed(members: usize) -> Option<Net> {
         told(Net::try_routed(members))
     }
 
-    /// One namespace that holds these addresses; without what it takes, says so and answers nothing.
+    /// Creates one namespace that has all of `addresses`. If that is not possible, reports the test as skipped and returns `None`.
     pub fn of_addresses(addresses: &[&str]) -> Option<Net> {
         told(Net::try_addresses(addresses))
     }
@@ -53,7 +51,7 @@ impl Net {
         }
         match net.shape(1, "eth0", true).and_then(|()| net.shape(1, "eth0", false)) {
             Ok(()) => net.slows = true,
-            Err(why) => crate::skipped!("no slow links: {why}"),
+            Err(why) => crate::skipped!("cannot limit link bandwidth: {why}"),
         }
         Ok(net)
     }
@@ -66,7 +64,7 @@ impl Net {
         Ok(net)
     }
 
-    /// The first namespace alone.
+    /// Creates only the router namespace.
     fn empty() -> Result<Net, String> {
         if !rustix::process::geteuid().is_root() {
             return Err("network namespaces need root".to_owned());
@@ -88,7 +86,7 @@ impl Net {
         &self.spaces[0]
     }
 
-    /// Moves a member to its namespace; there it has etcd's own ports.
+    /// Configures `launch` to run in the namespace of member `n`, on etcd's default ports.
     pub fn place(&self, n: usize, mut launch: Launch) -> Launch {
         launch.host = address(n);
         (launch.client_port, launch.peer_port) = (2379, 2380);
@@ -96,21 +94,21 @@ impl Net {
         launch
     }
 
-    /// Drops what `from` sends to `to`; the other way stays open.
+    /// Drops all packets from member `from` to member `to`. The reverse direction stays open.
     pub fn cut(&self, from: usize, to: usize) {
-        self.rule("add", from, to).unwrap_or_else(|e| panic!("a cut from {from} to {to}: {e}"));
+        self.rule("add", from, to).unwrap_or_else(|e| panic!("failed to block traffic from member {from} to member {to}: {e}"));
     }
 
-    /// Drops what the two send to one another.
+    /// Drops all packets between two members, in both directions.
     pub fn cut_both(&self, one: usize, other: usize) {
         self.cut(one, other);
         self.cut(other, one);
     }
 
-    /// Slows down what a member sends, and what is sent to it.
+    /// Limits the bandwidth of member `n` in both directions.
     pub fn slow_down(&self, n: usize) {
         let both = self.shape(n + 1, "eth0", true).and_then(|()| self.shape(0, &format!("m{n}"), true));
-        both.unwrap_or_else(|e| panic!("a slow link of {n}: {e}"));
+        both.unwrap_or_else(|e| panic!("failed to limit the bandwidth of member {n}: {e}"));
     }
 
     fn shape(&self, space: usize, device: &str, slow: bool) -> Result<(), String> {
@@ -119,11 +117,11 @@ impl Net {
         ip(&[&command[..], if slow { &SLOW } else { &[] }].concat())
     }
 
-    /// Ends all cuts, and lets all links be as quick as they are.
+    /// Removes all partitions and bandwidth limits.
     pub fn heal(&self) {
         let pairs = (1..self.spaces.len()).flat_map(|a| (1..self.spaces.len()).map(move |b| (a - 1, b - 1)));
         for (from, to) in pairs {
-            // Most are not there.
+            // Ignore errors, because most pairs of members have no routing rule to delete.
             let _ = self.rule("del", from, to);
         }
         for n in (0..self.spaces.len() - 1).filter(|_| self.slows) {
@@ -136,7 +134,7 @@ impl Net {
         ip(&["-n", self.router(), "rule", verb, "iif", &format!("m{from}"), "to", &address(to), "blackhole"])
     }
 
-    /// Moves this thread, and those that it starts from now on, to where clients live.
+    /// Moves the current thread, and threads that it spawns later, into the router namespace.
     fn enter(&self) {
         let path = format!("/run/netns/{}", self.router());
         let file = std::fs::File::open(&path).unwrap_or_else(|e| panic!("{path}: {e}"));
@@ -153,16 +151,16 @@ impl Drop for Net {
     }
 }
 
-/// Runs a test's work where it reaches the members, in a runtime of its own.
+/// Runs `work` on a new Tokio runtime, inside the router namespace of `net` if given, so that it can reach the members.
 pub fn run<T: Send>(net: Option<&Net>, work: impl Future<Output = T> + Send) -> T {
     let inside = || {
         if let Some(net) = net {
             net.enter();
         }
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-        runtime.expect("threads can be started").block_on(work)
+        runtime.expect("failed to build the Tokio runtime").block_on(work)
     };
-    // A thread of its own: the test's must not end up elsewhere.
+    // Use a separate thread, so that the test thread stays in its original network namespace.
     let done = std::thread::scope(|scope| scope.spawn(inside).join());
     done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
@@ -185,5 +183,5 @@ fn ip(arguments: &[&str]) -> Result<(), String> {
 }
 
 fn told(made: Result<Net, String>) -> Option<Net> {
-    made.inspect_err(|why| crate::skipped!("no network namespaces: {why}")).ok()
+    made.inspect_err(|why| crate::skipped!("cannot create network namespaces: {why}")).ok()
 }

@@ -1,5 +1,4 @@
-//! How long others wait while somebody misbehaves, beside how long they waited before: on the same machine, in the same
-//! minute. Machines that are busy with something else are so before and meanwhile.
+//! Compares the put latency of a well-behaved client before and while other clients misbehave. The two measurements run back to back, so unrelated load on the machine affects both.
 
 use crate::ask;
 use crate::wire::Wire;
@@ -7,17 +6,17 @@ use api::pb::etcdserverpb as pb;
 use std::time::{Duration, Instant};
 use tonic::Status;
 
-/// Batches of puts, and puts of each: the median of several batches forgives a moment in which the machine stood still.
+/// Number of batches of puts per measurement. Using the median batch tolerates a brief stall of the machine.
 const BATCHES: usize = 7;
 const PUTS: usize = 100;
-/// Measurements, of which one has to be good.
+/// Maximum number of measurement attempts. One passing attempt is enough.
 const ROUNDS: usize = 4;
-/// How much slower others may get …
+/// Maximum allowed ratio of the p99 latency to its baseline.
 const FACTOR_MAX: u32 = 2;
-/// … where they are slower than this at all: below it a disk's moods count for more.
+/// A p99 latency up to this value always passes, because disk jitter dominates below it.
 const FLOOR: Duration = Duration::from_millis(25);
 
-/// Of several batches of puts, what one in a hundred took longer than: the median.
+/// Runs several batches of puts and returns the median of their p99 latencies.
 async fn p99(wire: &Wire) -> Duration {
     let mut all = Vec::new();
     for _ in 0..BATCHES {
@@ -25,7 +24,7 @@ async fn p99(wire: &Wire) -> Duration {
         for n in 0..PUTS {
             let begun = Instant::now();
             let put: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put("pace", &n.to_string())).await;
-            put.expect("others are served");
+            put.expect("put from the well-behaved client failed");
             took.push(begun.elapsed());
         }
         took.sort();
@@ -35,8 +34,9 @@ async fn p99(wire: &Wire) -> Duration {
     all[BATCHES / 2]
 }
 
-/// While `misbehave`'s clients are there others wait no longer than they should. Another test may begin at the same moment and
-/// take the processor: then it is tried again, measured and with clients anew.
+/// Asserts that put latency stays within the limit while the clients created by `misbehave` exist, and returns those clients.
+///
+/// A concurrent test can saturate the CPU, so a failed attempt is repeated with a new baseline and new clients.
 pub async fn assert_kept<T>(wire: &Wire, mut misbehave: impl FnMut() -> T) -> T {
     let mut all = Vec::new();
     for _ in 0..ROUNDS {
@@ -44,11 +44,11 @@ pub async fn assert_kept<T>(wire: &Wire, mut misbehave: impl FnMut() -> T) -> T 
         let limit = (before * FACTOR_MAX).max(FLOOR);
         let clients = misbehave();
         let meanwhile = p99(wire).await;
-        println!("p99 of others' puts: {before:?} before, {meanwhile:?} meanwhile");
+        println!("put p99: {before:?} baseline, {meanwhile:?} with misbehaving clients");
         if meanwhile <= limit {
             return clients;
         }
         all.push((before, meanwhile));
     }
-    panic!("before and meanwhile: {all:?}")
+    panic!("put p99 exceeded the limit in every attempt (baseline, with misbehaving clients): {all:?}")
 }

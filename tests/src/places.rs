@@ -1,28 +1,29 @@
-//! Where the programs under test are.
+//! Locates, and if necessary builds, the binaries under test.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-/// Our server: `OXETCD_BIN`, else built now, as the profile and target folder of this test have it; so a test never asks
-/// yesterday's server.
+/// Returns the path of the oxetcd server binary. Uses `OXETCD_BIN` if set. Otherwise builds the binary with this test's profile and target directory, so that tests never run a stale build.
 ///
-/// Panics when it can't be built: a black-box test without a server proves nothing.
+/// # Panics
+/// Panics if the build fails.
 pub fn our_etcd() -> PathBuf {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     let build = || built(&["etcd"]).join("etcd");
     BUILT.get_or_init(|| std::env::var_os("OXETCD_BIN").map_or_else(build, PathBuf::from)).clone()
 }
 
-/// Builds the programs of these packages, as the profile and target folder of this test have them; answers their folder.
-/// Where `OXETCD_PROGRAMS` names a folder they are there, just built: the gate builds all at once, for a package alone has
-/// other features of its dependencies, and all would be compiled again.
+/// Builds the binaries of `packages` with this test's profile and target directory, and returns the output directory.
 ///
-/// Panics when they can't be built.
+/// If `OXETCD_PROGRAMS` is set, returns that directory of prebuilt binaries instead. CI builds the whole workspace at once, because building one package selects different dependency features and recompiles everything.
+///
+/// # Panics
+/// Panics if the build fails or a prebuilt binary is missing.
 pub fn built(packages: &[&str]) -> PathBuf {
     if let Some(folder) = std::env::var_os("OXETCD_PROGRAMS").map(PathBuf::from) {
         for package in packages {
-            assert!(folder.join(package).is_file(), "OXETCD_PROGRAMS has no {package}");
+            assert!(folder.join(package).is_file(), "{package} not found in OXETCD_PROGRAMS");
         }
         return folder;
     }
@@ -30,26 +31,26 @@ pub fn built(packages: &[&str]) -> PathBuf {
     build(&[&["--bins"], &packages[..]].concat())
 }
 
-/// Builds the examples of crate client, `examples/rust`; answers their folder. As [`built`] does, so where `OXETCD_PROGRAMS` names a
-/// folder they are below it.
+/// Builds the `client` crate's examples in `examples/rust` and returns the output directory. Like [`build_binaries`], uses prebuilt binaries under `OXETCD_PROGRAMS` if that is set.
 ///
-/// Panics when they can't be built, or are not there.
+/// # Panics
+/// Panics if the build fails or the prebuilt examples are missing.
 pub fn built_examples() -> PathBuf {
     if let Some(folder) = std::env::var_os("OXETCD_PROGRAMS").map(PathBuf::from) {
         let folder = folder.join("examples");
         let cure = "cargo build --workspace --bins --tests --examples --locked";
-        assert!(folder.join("config_watch").is_file(), "OXETCD_PROGRAMS has no examples/config_watch: {cure}");
+        assert!(folder.join("config_watch").is_file(), "examples/config_watch not found in OXETCD_PROGRAMS; run: {cure}");
         return folder;
     }
     build(&["-p", "client", "--examples"]).join("examples")
 }
 
-/// Builds something as the profile and target folder of this test have it; answers the folder of programs.
+/// Runs `cargo build` with this test's profile and target directory, and returns the output directory.
 fn build(what: &[&str]) -> PathBuf {
-    let test = std::env::current_exe().expect("a running test has a path");
-    // target/debug/deps/this-test
-    let profile = test.ancestors().nth(2).expect("a test is built below its target folder");
-    let target = profile.parent().expect("a test is built below its target folder");
+    let test = std::env::current_exe().expect("failed to get the path of the test binary");
+    // The test binary is at `target/<profile>/deps/<test>`.
+    let profile = test.ancestors().nth(2).expect("test binary should be under the target directory");
+    let target = profile.parent().expect("test binary should be under the target directory");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command.current_dir(env!("CARGO_MANIFEST_DIR")).args(["build", "--quiet", "--locked"]).args(what);
@@ -57,19 +58,19 @@ fn build(what: &[&str]) -> PathBuf {
     if profile.ends_with("release") {
         command.arg("--release");
     }
-    let status = command.status().expect("cargo runs this test, so it is there");
-    assert!(status.success(), "{what:?} do not build: {status}");
+    let status = command.status().expect("failed to run cargo");
+    assert!(status.success(), "cargo build {what:?} failed: {status}");
     profile.to_owned()
 }
 
-/// The reference programs, as `tools/reference-etcd` lays them out.
+/// A directory of Go etcd binaries to compare against, laid out as `<version>/<program>` and `tools/<tool>`.
 #[derive(Clone, Debug)]
 pub struct Reference {
     root: PathBuf,
 }
 
 impl Reference {
-    /// The folder named by `OXETCD_REFERENCE`. Without it prints that the test is skipped.
+    /// Returns the directory named by `OXETCD_REFERENCE`. If the variable is unset, reports the test as skipped and returns `None`.
     pub fn find() -> Option<Reference> {
         match std::env::var_os("OXETCD_REFERENCE") {
             Some(root) => Some(Reference { root: PathBuf::from(root) }),
@@ -80,29 +81,28 @@ impl Reference {
         }
     }
 
-    /// `program` (`etcd`, `etcdctl`, `etcdutl`) of a minor version such as `3.7`.
+    /// Returns the path of `program` (`etcd`, `etcdctl` or `etcdutl`) for a Go etcd minor version such as `3.7`.
     pub fn program(&self, version: &str, program: &str) -> PathBuf {
         self.existing(self.root.join(version).join(program))
     }
 
-    /// One of the tools: `bbolt`, `etcd-dump-db`, `etcd-dump-logs`.
+    /// Returns the path of a Go tool: `bbolt`, `etcd-dump-db` or `etcd-dump-logs`.
     pub fn tool(&self, name: &str) -> PathBuf {
         self.existing(self.root.join("tools").join(name))
     }
 
-    /// Whether this version is there (3.5 does not build everywhere).
+    /// Returns whether this Go etcd version is installed. Version 3.5 does not build on every system.
     pub fn has(&self, version: &str) -> bool {
         self.root.join(version).join("etcd").is_file()
     }
 
     fn existing(&self, path: PathBuf) -> PathBuf {
-        assert!(Path::new(&path).is_file(), "OXETCD_REFERENCE has no {}", path.display());
+        assert!(Path::new(&path).is_file(), "{} not found in OXETCD_REFERENCE", path.display());
         path
     }
 }
 
-/// Go's server of a minor version such as `3.7`. Without it prints that the test is skipped: there may be no reference, or
-/// none of 3.5, which does not build everywhere.
+/// Returns the Go etcd server binary for a minor version such as `3.7`. Reports the test as skipped and returns `None` if `OXETCD_REFERENCE` is unset, or if 3.5, which does not build on every system, is requested but missing.
 pub fn go_etcd(version: &str) -> Option<PathBuf> {
     let reference = Reference::find()?;
     if version == "3.5" && !reference.has(version) {
@@ -112,7 +112,7 @@ pub fn go_etcd(version: &str) -> Option<PathBuf> {
     Some(reference.program(version, "etcd"))
 }
 
-/// A count from the environment (`OXETCD_FILES`, `OXETCD_KILLS` …), or `default`.
+/// Reads a count from an environment variable such as `OXETCD_KILLS`, or returns `default` if it is unset.
 pub fn count(variable: &str, default: u64) -> u64 {
     match std::env::var(variable) {
         Ok(text) => text.parse().unwrap_or_else(|_| panic!("{variable} must be a number, not {text:?}")),
@@ -120,15 +120,15 @@ pub fn count(variable: &str, default: u64) -> u64 {
     }
 }
 
-/// A path of the repository.
+/// Resolves `path` relative to the repository root.
 pub fn source(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
-/// A text of the repository.
+/// Reads the text file at `path`, relative to the repository root.
 ///
 /// # Panics
-/// If it can't be read.
+/// Panics if the file cannot be read.
 pub fn read_source(path: &str) -> String {
     std::fs::read_to_string(source(path)).unwrap_or_else(|e| panic!("{path}: {e}"))
 }

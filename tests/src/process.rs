@@ -1,8 +1,6 @@
-//! Server processes and tools: start, wait for readiness, stop, kill, read what they logged.
+//! Starts, stops and kills server processes and command-line tools, and captures their output.
 //!
-//! A server is ready when its log says `ready to serve client requests`; its standard output and standard error
-//! are read to the end by two threads, so it can never block on a full pipe. Whatever happens, [`Server`]'s drop
-//! kills the one process it started.
+//! A server is ready once it logs `ready to serve client requests`. Two threads drain its stdout and stderr, so it never blocks on a full pipe. Dropping a [`Server`] kills its process.
 
 use crate::places::{Reference, our_etcd};
 use std::collections::BTreeMap;
@@ -17,35 +15,35 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
-/// How long a start, a stop or a tool may take before the test gives up.
+/// Maximum time to wait for a server to start or stop, or for a tool to exit.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
-/// What a server logs when it serves.
+/// Text that a server logs when it starts serving clients.
 const READY: &str = "ready to serve client requests";
 
-/// What is needed to start one member. Cloning it and changing `binary` serves the same folder with another program.
+/// Configuration for starting one member. Clone it and change `binary` to run another server on the same data directory.
 #[derive(Clone, Debug)]
 pub struct Launch {
     pub binary: PathBuf,
     pub data_dir: PathBuf,
-    /// The address of both listeners.
+    /// Host address of the client and peer listeners.
     pub host: String,
     pub client_port: u16,
     pub peer_port: u16,
-    /// How clients and peers speak: `http` or `https`.
+    /// URL scheme of the client listener: `http` or `https`.
     pub client_scheme: &'static str,
     pub peer_scheme: &'static str,
-    /// Says that it founds a cluster of its own, unless `flags` say otherwise.
+    /// Whether to pass an `--initial-cluster` that lists only this member. A value in `flags` overrides it.
     pub initial_cluster: bool,
     pub flags: Vec<String>,
     pub env: BTreeMap<String, String>,
-    /// What runs the program, such as `ip netns exec NAME`; it must become the program.
+    /// Command prefix, such as `ip netns exec NAME`. It must `exec` the server so that the PID stays the same.
     pub wrapper: Vec<String>,
-    /// Whether the flags are all there is: else addresses and data directory are flags too.
+    /// Whether to pass only `flags`, without the generated flags for URLs and the data directory.
     pub bare: bool,
 }
 
 impl Launch {
-    /// One member named `default` on two free ports.
+    /// Configures a single member named `default` on two free ports.
     pub fn new(binary: &Path, data_dir: &Path) -> Launch {
         let (client_port, peer_port) = free_ports();
         Launch {
@@ -64,45 +62,45 @@ impl Launch {
         }
     }
 
-    /// A member at `host` and etcd's own ports, which is told nothing but by the test.
+    /// Configures a member without any generated flags. It is expected to listen at `host` on etcd's default ports.
     pub fn bare(binary: &Path, host: &str) -> Launch {
         let launch = Launch::new(binary, Path::new(""));
         Launch { host: host.to_owned(), client_port: 2379, peer_port: 2380, bare: true, ..launch }
     }
 
-    /// Adds flags.
+    /// Appends command-line flags.
     pub fn with_flags(mut self, flags: &[&str]) -> Launch {
         self.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
         self
     }
 
-    /// The same member, spoken to with TLS by clients, by peers, or by both.
+    /// Selects `https` for the client URL, the peer URL, or both.
     pub fn with_tls(mut self, clients: bool, peers: bool) -> Launch {
         let scheme = |tls| if tls { "https" } else { "http" };
         (self.client_scheme, self.peer_scheme) = (scheme(clients), scheme(peers));
         self
     }
 
-    /// The same member, served by another program.
+    /// Replaces the server binary, keeping the addresses and the data directory.
     pub fn with_binary(mut self, binary: &Path) -> Launch {
         self.binary = binary.to_owned();
         self
     }
 
-    /// Where clients go.
+    /// Returns the member's client URL.
     pub fn client_url(&self) -> String {
         format!("{}://{}:{}", self.client_scheme, self.host, self.client_port)
     }
 
-    /// Where peers go.
+    /// Returns the member's peer URL.
     pub fn peer_url(&self) -> String {
         format!("{}://{}:{}", self.peer_scheme, self.host, self.peer_port)
     }
 
-    /// The command, not yet run.
+    /// Builds the command that starts the member, without running it.
     pub fn command(&self) -> Command {
         let mut words = self.wrapper.iter().map(OsStr::new).chain([self.binary.as_os_str()]);
-        let mut command = Command::new(words.next().expect("at least the program"));
+        let mut command = Command::new(words.next().expect("argv always contains the binary"));
         command.args(words).stdin(Stdio::null());
         if !self.bare {
             command.args(self.addresses());
@@ -125,7 +123,7 @@ impl Launch {
         addresses.into_iter().chain(initial_cluster).collect()
     }
 
-    /// Starts the member and waits until it serves. New ports are tried where another process took ours.
+    /// Starts the member and waits until it is ready. Retries with new ports if another process has taken one.
     pub fn start(&mut self) -> Server {
         for _ in 0..5 {
             match self.try_start() {
@@ -153,7 +151,7 @@ impl Launch {
         Server { child, log, launch: self.clone() }
     }
 
-    /// Starts the member; it may end instead of becoming ready.
+    /// Starts the member and waits until it is ready. Returns an error if it exits or times out first.
     pub fn try_start(&self) -> Result<Server, Refusal> {
         let mut server = self.spawn();
         if server.log.wait_for(READY, PATIENCE) {
@@ -167,12 +165,12 @@ impl Launch {
     }
 }
 
-/// A server that ended, or said nothing in time, instead of serving.
+/// A server exited or timed out before it became ready.
 #[derive(Debug)]
 pub struct Refusal {
-    /// Its exit code, where it ended by itself.
+    /// The exit code, if the process exited on its own.
     pub code: Option<i32>,
-    /// All it printed.
+    /// The process's combined stdout and stderr.
     pub log: String,
 }
 
@@ -182,7 +180,7 @@ impl std::fmt::Display for Refusal {
     }
 }
 
-/// A running member.
+/// A running member process, which is killed on drop.
 #[derive(Debug)]
 pub struct Server {
     child: Child,
@@ -191,73 +189,72 @@ pub struct Server {
 }
 
 impl Server {
-    /// How it was started.
+    /// Returns the configuration that the server was started with.
     pub fn launch(&self) -> &Launch {
         &self.launch
     }
 
-    /// Where clients go.
+    /// Returns the server's client URL.
     pub fn client_url(&self) -> String {
         self.launch.client_url()
     }
 
-    /// `host:port` of the client listener.
+    /// Returns the `host:port` of the client listener.
     pub fn client_address(&self) -> String {
         format!("{}:{}", self.launch.host, self.launch.client_port)
     }
 
-    /// Its process id.
+    /// Returns the server's process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
-    /// The most memory that it ever had, in KiB.
+    /// Returns the server's peak resident memory, in KiB.
     pub fn memory_peak_kib(&self) -> u64 {
         let path = format!("/proc/{}/status", self.pid());
-        let status = std::fs::read_to_string(path).expect("the server runs");
-        let line = status.lines().find(|line| line.starts_with("VmHWM:")).expect("Linux tells it");
-        let number = line.split_whitespace().nth(1).expect("it has a value");
-        number.parse().expect("it is a number")
+        let status = std::fs::read_to_string(path).expect("failed to read the server's /proc status");
+        let line = status.lines().find(|line| line.starts_with("VmHWM:")).expect("/proc status should contain VmHWM");
+        let number = line.split_whitespace().nth(1).expect("VmHWM should have a value");
+        number.parse().expect("VmHWM should be a number")
     }
 
-    /// All it printed so far.
+    /// Returns the server's stdout and stderr so far.
     pub fn log(&self) -> String {
         self.log.text()
     }
 
-    /// Waits until the log holds `text`.
+    /// Waits until the log contains `text`. Returns `false` on timeout or if the server exits first.
     pub fn wait_for_log(&self, text: &str, patience: Duration) -> bool {
         self.log.wait_for(text, patience)
     }
 
-    /// Asks it to stop (SIGTERM) and waits. Go etcd, and so ours, dies of the signal after an orderly stop.
+    /// Sends SIGTERM and waits for the server to exit. Like Go etcd, oxetcd terminates by that signal after a graceful shutdown.
     pub fn stop(mut self) -> ExitStatus {
         self.signal(Signal::TERM);
-        self.wait(PATIENCE).unwrap_or_else(|| panic!("the server ignores SIGTERM; log:\n{}", self.log.text()))
+        self.wait(PATIENCE).unwrap_or_else(|| panic!("the server did not exit after SIGTERM; log:\n{}", self.log.text()))
     }
 
-    /// Waits until it ends by itself.
+    /// Waits for the server to exit on its own.
     pub fn ended(&mut self) -> ExitStatus {
-        self.wait(PATIENCE).unwrap_or_else(|| panic!("the server goes on; log:\n{}", self.log.text()))
+        self.wait(PATIENCE).unwrap_or_else(|| panic!("the server did not exit; log:\n{}", self.log.text()))
     }
 
-    /// Kills it (SIGKILL) and waits until it is gone.
+    /// Sends SIGKILL and waits for the server to exit.
     pub fn kill(mut self) {
         self.signal(Signal::KILL);
-        self.wait(PATIENCE).expect("nothing outlives SIGKILL");
+        self.wait(PATIENCE).expect("the server did not exit after SIGKILL");
     }
 
-    /// Sends a signal to this process only.
+    /// Sends `signal` to the server process, not to its process group.
     pub fn signal(&self, signal: Signal) {
         let _ = kill_process(Pid::from_child(&self.child), signal);
     }
 
-    /// Has it stand still, until [`Signal::CONT`]. The signal alone is not enough: it is one thread that takes it, and where
-    /// processors are busy the others go on until that one has its turn.
+    /// Suspends the server until it receives [`Signal::CONT`], and waits for it to stop. Waiting is necessary because one thread handles SIGSTOP, and on a busy CPU the other threads keep running until that thread is scheduled.
     pub fn pause(&self) {
         self.signal(Signal::STOP);
         let ends = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
-        waitid(WaitId::Pid(Pid::from_child(&self.child)), ends).expect("it is a child of this process");
+        waitid(WaitId::Pid(Pid::from_child(&self.child)), ends).expect("waitid failed for the server process");
     }
 
     fn wait(&mut self, patience: Duration) -> Option<ExitStatus> {
@@ -283,8 +280,7 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Starts a proxy with these flags on a free port and waits until its log holds `ready`. Another port is tried where
-    /// another process took ours.
+    /// Starts a proxy with `flags` on a free port and waits until its log contains `ready`. Retries with a new port if another process has taken it.
     pub fn start(binary: &Path, kind: &str, flags: &[&str], ready: &str) -> Proxy {
         for _ in 0..5 {
             let address = format!("127.0.0.1:{}", free_ports().0);
@@ -308,27 +304,27 @@ impl Proxy {
         panic!("no free port for {kind}")
     }
 
-    /// `host:port` where clients go.
+    /// Returns the `host:port` that the proxy listens on.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Where clients go.
+    /// Returns the proxy's client URL.
     pub fn url(&self) -> String {
         format!("http://{}", self.address)
     }
 
-    /// All it printed so far.
+    /// Returns the proxy's stdout and stderr so far.
     pub fn log(&self) -> String {
         self.log.text()
     }
 
-    /// Waits until the log holds `text`.
+    /// Waits until the log contains `text`. Returns `false` on timeout or if the proxy exits first.
     pub fn wait_for_log(&self, text: &str) -> bool {
         self.log.wait_for(text, PATIENCE)
     }
 
-    /// Its process id.
+    /// Returns the proxy's process ID.
     pub fn pid(&self) -> u32 {
         self.child.id()
     }
@@ -343,7 +339,7 @@ impl Drop for Proxy {
     }
 }
 
-/// What a program printed, line by line, shared with the threads that read it.
+/// The captured output lines of a process, shared with the threads that read its pipes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Log {
     shared: Arc<(Mutex<Lines>, Condvar)>,
@@ -357,7 +353,7 @@ struct Lines {
 
 impl Log {
     pub(crate) fn follow<R: Read + Send + 'static>(&self, pipe: Option<R>) {
-        let pipe = pipe.expect("the pipe was asked for");
+        let pipe = pipe.expect("child output should be piped");
         self.lock().readers += 1;
         let log = self.clone();
         std::thread::spawn(move || {
@@ -371,7 +367,7 @@ impl Log {
         });
     }
 
-    /// True when a line holds `text`; false when the program ended or time is up.
+    /// Waits for a line that contains `text`. Returns `false` on timeout or if the process exits first.
     fn wait_for(&self, text: &str, patience: Duration) -> bool {
         let end = Instant::now() + patience;
         let mut seen = 0;
@@ -389,7 +385,7 @@ impl Log {
         }
     }
 
-    /// True when the lines are as they shall be; false when the program ended without, or time is up.
+    /// Waits until the output lines satisfy `condition`. Returns `false` on timeout or if the process exits first.
     pub(crate) fn wait_until(&self, patience: Duration, is_so: impl Fn(&[String]) -> bool) -> bool {
         let end = Instant::now() + patience;
         let mut shared = self.lock();
@@ -418,12 +414,12 @@ impl Log {
     }
 }
 
-/// Runs a tool to its end; kills it after half a minute.
+/// Runs a command to completion. Kills it and panics if it takes more than two minutes.
 pub fn run(command: &mut Command) -> Output {
     run_with_input(command, b"")
 }
 
-/// Runs a tool with something on its standard input.
+/// Runs a command to completion with `input` on its stdin.
 pub fn run_with_input(command: &mut Command, input: &[u8]) -> Output {
     use std::io::Write;
     without_etcd_variables(command);
@@ -434,18 +430,18 @@ pub fn run_with_input(command: &mut Command, input: &[u8]) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap_or_else(|error| panic!("cannot run {shown}: {error}"));
-    let mut stdin = child.stdin.take().expect("the pipe was asked for");
+    let mut stdin = child.stdin.take().expect("child stdin should be piped");
     let _ = stdin.write_all(input);
     drop(stdin);
     let (out, err) = (drain(child.stdout.take()), drain(child.stderr.take()));
     let status = wait_for_exit(&mut child, PATIENCE).unwrap_or_else(|| {
         let _ = child.kill();
-        panic!("{shown} does not end");
+        panic!("timed out waiting for {shown} to exit");
     });
     Output { status, stdout: out.join().unwrap_or_default(), stderr: err.join().unwrap_or_default() }
 }
 
-/// What a line of etcd's prints: its code, standard output, and standard error without the log.
+/// Runs `binary` with the space-separated arguments in `line`. Returns the exit code, stdout, and stderr without JSON log lines.
 pub fn outcome(binary: &Path, line: &str) -> (Option<i32>, String, String) {
     let output = run(Command::new(binary).args(line.split(' ')));
     let err: Vec<String> =
@@ -453,20 +449,20 @@ pub fn outcome(binary: &Path, line: &str) -> (Option<i32>, String, String) {
     (output.status.code(), text(&output.stdout), err.join("\n"))
 }
 
-/// Runs lines of our etcd: each ends with its code and says its words, as Go's does where that is at hand.
+/// Runs oxetcd with each command line and asserts the exit code and the expected output text. If Go etcd is available, also asserts that its output is identical.
 pub fn assert_said_as_go(lines: &[(&str, i32, &str)]) {
     let reference = Reference::find();
     for (line, code, words) in lines {
         let ours = outcome(&our_etcd(), line);
         assert_eq!(ours.0, Some(*code), "{line}: {ours:?}");
-        assert!(ours.1.contains(words) || ours.2.contains(words), "{line}: no {words:?} in {ours:?}");
+        assert!(ours.1.contains(words) || ours.2.contains(words), "{line}: {words:?} not found in {ours:?}");
         if let Some(reference) = &reference {
             assert_eq!(ours, outcome(&reference.program("3.7", "etcd"), line), "{line}");
         }
     }
 }
 
-/// A tool's standard output; panics with its standard error unless it ended with code 0.
+/// Runs a command and returns its stdout. Panics with its output if it fails.
 pub fn stdout_of(command: &mut Command) -> String {
     let output = run(command);
     let (out, err) = (text(&output.stdout), text(&output.stderr));
@@ -474,13 +470,13 @@ pub fn stdout_of(command: &mut Command) -> String {
     out
 }
 
-/// Bytes as text, for messages.
+/// Converts bytes to a string, replacing invalid UTF-8.
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
 fn drain<R: Read + Send + 'static>(pipe: Option<R>) -> std::thread::JoinHandle<Vec<u8>> {
-    let mut pipe = pipe.expect("the pipe was asked for");
+    let mut pipe = pipe.expect("child output should be piped");
     std::thread::spawn(move || {
         let mut bytes = Vec::new();
         let _ = pipe.read_to_end(&mut bytes);
@@ -494,13 +490,13 @@ fn wait_for_exit(child: &mut Child, patience: Duration) -> Option<ExitStatus> {
         if let Ok(Some(status)) = child.try_wait() {
             return Some(status);
         }
-        // Polling a child's end: std has no wait with a timeout.
+        // Poll, because std cannot wait for a child process with a timeout.
         std::thread::park_timeout(Duration::from_millis(5));
     }
     None
 }
 
-/// A test's outcome must not depend on the caller's ETCD_*, ETCDCTL_* or proxy variables.
+/// Removes inherited `ETCD*` and HTTP proxy variables from `command`, so that the caller's environment cannot affect a test.
 pub(crate) fn without_etcd_variables(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         let is_proxy = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"].iter().any(|proxy| name.eq_ignore_ascii_case(proxy));
@@ -511,21 +507,21 @@ pub(crate) fn without_etcd_variables(command: &mut Command) {
     }
 }
 
-/// Ports for servers. Outgoing connections have those from 32768 on: none can take one of these between two lives of a server.
+/// Port range for test servers. It lies below the ephemeral range (32768 and up), so an outgoing connection cannot take a server's port during a restart.
 const PORTS: std::ops::Range<u16> = 16_384..32_768;
-/// Between the places at which processes with neighbouring numbers begin: more than one needs.
+/// Distance between the first ports of test processes with consecutive PIDs. It exceeds the number of ports that one process needs.
 const PORTS_APART: u32 = 211;
 static PORTS_TRIED: AtomicU16 = AtomicU16::new(0);
 
-/// A port that nobody listens on. A process is given none twice.
+/// Returns an unused loopback port, which is different on each call within a process.
 pub fn free_port() -> u16 {
     let start = std::process::id().wrapping_mul(PORTS_APART) as u16;
     let next = || PORTS.start + start.wrapping_add(PORTS_TRIED.fetch_add(1, Ordering::Relaxed)) % PORTS.len() as u16;
     let is_free = |port: &u16| TcpListener::bind(("127.0.0.1", *port)).is_ok();
-    PORTS.map(|_| next()).find(is_free).expect("the loopback interface has free ports")
+    PORTS.map(|_| next()).find(is_free).expect("no free loopback port")
 }
 
-/// Two of them.
+/// Returns two distinct unused loopback ports.
 pub fn free_ports() -> (u16, u16) {
     (free_port(), free_port())
 }

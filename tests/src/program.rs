@@ -1,4 +1,4 @@
-//! Programs that run beside a test and are talked with: lines out, Enter in.
+//! Interactive child processes. A test can wait for their output lines and send them a newline.
 
 use crate::process::{Log, PATIENCE, without_etcd_variables};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
@@ -7,7 +7,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
-/// A program and whatever it started. All end with it.
+/// A child process. Its whole process group is killed on drop.
 #[derive(Debug)]
 pub struct Program {
     name: String,
@@ -17,13 +17,13 @@ pub struct Program {
 }
 
 impl Program {
-    /// Starts a program, which is called so when it disappoints.
+    /// Starts `command`. `name` identifies it in failure messages.
     ///
     /// # Panics
-    /// It can't be run.
+    /// Panics if the process cannot be spawned.
     pub fn start(name: &str, mut command: Command) -> Program {
         without_etcd_variables(&mut command);
-        // A group of its own: a script's own children go with it.
+        // Use a new process group, so that a script's children are killed with it.
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
         let mut child = command.spawn().unwrap_or_else(|e| panic!("cannot run {command:?}: {e}"));
         let (out, err) = (Log::default(), Log::default());
@@ -32,79 +32,79 @@ impl Program {
         Program { name: name.to_owned(), child, out, err }
     }
 
-    /// What it is called.
+    /// Returns the name that identifies the process in failure messages.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The lines of its standard output so far.
+    /// Returns the lines that the process has written to stdout so far.
     pub fn lines(&self) -> Vec<String> {
         self.out.lines()
     }
 
-    /// Waits until it has printed this line so many times.
+    /// Waits until the process has printed `line` at least `times` times.
     ///
     /// # Panics
-    /// It ends without, or does not in time.
+    /// Panics on timeout or if the process exits first.
     pub fn says_times(&self, line: &str, times: usize) {
         let is_so = |lines: &[String]| lines.iter().filter(|said| *said == line).count() >= times;
-        assert!(self.out.wait_until(PATIENCE, is_so), "no {line:?} ({times}): {}", self.all());
+        assert!(self.out.wait_until(PATIENCE, is_so), "expected {line:?} on stdout {times} time(s): {}", self.all());
     }
 
-    /// Waits until it has printed this line.
+    /// Waits until the process has printed `line`.
     ///
     /// # Panics
-    /// It ends without, or does not in time.
+    /// Panics on timeout or if the process exits first.
     pub fn says(&self, line: &str) {
         self.says_times(line, 1);
     }
 
-    /// Waits until a line of its standard error holds this text.
+    /// Waits until a line on the process's stderr contains `text`.
     ///
     /// # Panics
-    /// It ends without, or does not in time.
+    /// Panics on timeout or if the process exits first.
     pub fn complains(&self, text: &str) {
         let is_so = |lines: &[String]| lines.iter().any(|line| line.contains(text));
-        assert!(self.err.wait_until(PATIENCE, is_so), "no {text:?}: {}", self.all());
+        assert!(self.err.wait_until(PATIENCE, is_so), "expected {text:?} on stderr: {}", self.all());
     }
 
-    /// Waits for a line that begins so; answers its rest.
+    /// Waits for a stdout line that starts with `prefix`, and returns the rest of that line.
     ///
     /// # Panics
-    /// It ends without, or does not in time.
+    /// Panics on timeout or if the process exits first.
     pub fn rest_of(&self, beginning: &str) -> String {
         let is_so = |lines: &[String]| lines.iter().any(|line| line.starts_with(beginning));
-        assert!(self.out.wait_until(PATIENCE, is_so), "no {beginning:?}: {}", self.all());
-        self.lines().iter().find_map(|line| line.strip_prefix(beginning)).map(str::to_owned).expect("it is there")
+        assert!(self.out.wait_until(PATIENCE, is_so), "expected a stdout line starting with {beginning:?}: {}", self.all());
+        self.lines().iter().find_map(|line| line.strip_prefix(beginning)).map(str::to_owned).expect("a matching line was just found")
     }
 
-    /// Presses Enter.
+    /// Writes a newline to the process's stdin.
     pub fn enter(&mut self) {
-        // One that has ended says so at its end.
-        drop(self.child.stdin.as_mut().expect("the pipe was asked for").write_all(b"\n"));
+        // Ignore write errors. If the process has already exited, its exit status reports that.
+        drop(self.child.stdin.as_mut().expect("child stdin should be piped").write_all(b"\n"));
     }
 
-    /// Waits until it ends.
+    /// Waits for the process to exit.
     ///
     /// # Panics
-    /// It does not in time.
+    /// Panics on timeout.
     pub fn ends(mut self) -> ExitStatus {
         let (pid, end) = (Pid::from_child(&self.child), Instant::now() + PATIENCE);
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         while !matches!(waitid(WaitId::Pid(pid), options), Ok(Some(_))) {
-            assert!(Instant::now() < end, "it does not end: {}", self.all());
+            assert!(Instant::now() < end, "the process did not exit: {}", self.all());
             std::thread::park_timeout(Duration::from_millis(5));
         }
         self.end()
     }
 
-    /// Ends what is left of its group. Until the program itself is waited for nobody else has the group's number.
+    /// Kills the process group and reaps the child. The group ID cannot be reused before the child is reaped, so no unrelated process is hit.
     fn end(&mut self) -> ExitStatus {
         let _ = kill_process_group(Pid::from_child(&self.child), Signal::KILL);
-        self.child.wait().expect("a child that was not waited for")
+        self.child.wait().expect("failed to reap the child process")
     }
 
-    /// All it printed, for messages.
+    /// Returns the process's name, stdout and stderr, for use in failure messages.
     pub fn all(&self) -> String {
         format!("{}\n{}\n-- {}", self.name, self.lines().join("\n"), self.err.lines().join("\n"))
     }

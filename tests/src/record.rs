@@ -1,9 +1,6 @@
-//! What one server answered, and how two such records differ.
+//! Records transcripts of a server's responses and compares them.
 //!
-//! A conversation is held with each server separately and written down as (request, answer) texts. Everything
-//! that may differ between two right servers is replaced before it is written: ids of the cluster, the member and
-//! of leases the server chose, its addresses, raft terms and sizes. Revisions, hashes of keys, orders, error
-//! codes and texts stay.
+//! A script runs against each server separately and is recorded as (request, response) text pairs. Values that may differ between two correct servers are normalized: cluster, member and server-assigned lease IDs, addresses, raft terms and sizes. Revisions, KV hashes, ordering, error codes and error texts are kept.
 
 use std::fmt::{Debug, Display, Write};
 use std::path::Path;
@@ -21,31 +18,31 @@ use crate::temp::TempDir;
 use crate::wire::{PATIENCE, Stream, Wire};
 use api::pb::etcdserverpb as pb;
 
-/// Fields whose numbers are not compared, only whether they are zero.
+/// Response fields for which transcripts record only whether the value is zero.
 const VOLATILE: [&str; 5] = ["raft_term", "raft_index", "raft_applied_index", "db_size", "db_size_in_use"];
-/// Longest answer printed when two differ.
+/// Maximum number of bytes printed for each response in a mismatch report.
 const SHOWN: usize = 3000;
 
-/// One question and what came back.
+/// A request and its response, as normalized text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub request: String,
     pub answer: String,
 }
 
-/// One server's side of a conversation.
+/// A connection to one server that records a transcript of requests and responses.
 #[derive(Debug)]
 pub struct Side {
     pub wire: Wire,
-    /// `host:port` of the server, for conversations below gRPC.
+    /// The server's `host:port`, for scripts that use HTTP directly.
     pub address: String,
-    /// Text that stands for a thing with a name, longest first.
+    /// Server-specific strings and the placeholders that replace them, longest string first.
     names: Vec<(String, String)>,
     entries: Vec<Entry>,
 }
 
 impl Side {
-    /// Connects and learns the names of the server's own ids.
+    /// Connects to `server` and registers placeholders for its addresses, member ID and cluster ID.
     pub async fn open(server: &Server) -> Side {
         let wire = Wire::connect(&server.client_url()).await;
         let mut side = Side { wire, address: server.client_address(), names: Vec::new(), entries: Vec::new() };
@@ -61,23 +58,23 @@ impl Side {
         side
     }
 
-    /// Waits until the server has brought its files' version up to its own: Go's does so seconds after its start.
+    /// Waits until the server reports storage version 3.7.0. Go etcd does so only several seconds after startup.
     ///
     /// # Panics
-    /// If it never does.
+    /// Panics on timeout.
     async fn until_versions_settle(&self) {
         let end = Instant::now() + PATIENCE;
         loop {
             let status: Result<pb::StatusResponse, Status> = self.wire.unary(ask::STATUS, &pb::StatusRequest {}).await;
             match status {
                 Ok(status) if status.storage_version == "3.7.0" => return,
-                other => assert!(Instant::now() < end, "its files stay what they were: {other:?}"),
+                other => assert!(Instant::now() < end, "storage version did not reach 3.7.0: {other:?}"),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// From now on the decimal and hexadecimal forms of `id` are written as `name`. Small ids stay.
+    /// Replaces the decimal and hexadecimal forms of `id` with `name` in later transcript entries. IDs up to 2^32 are not replaced.
     pub fn name_id(&mut self, id: u64, name: &str) {
         if id > 1 << 32 {
             self.call_it(id.to_string(), name);
@@ -85,18 +82,18 @@ impl Side {
         }
     }
 
-    /// [`Side::name_id`] for a lease.
+    /// Like [`ScriptSession::alias_id`], but for a lease ID.
     pub fn name_lease(&mut self, id: i64, name: &str) {
         self.name_id(id.cast_unsigned(), name);
     }
 
-    /// From now on `text` is written as `name`.
+    /// Replaces `text` with `name` in later transcript entries.
     pub fn call_it(&mut self, text: String, name: &str) {
         self.names.push((text, name.to_owned()));
         self.names.sort_by_key(|(text, _)| std::cmp::Reverse(text.len()));
     }
 
-    /// Asks and records.
+    /// Sends a unary request and records the response.
     pub async fn ask<Q, A>(&mut self, path: &'static str, request: Q) -> Result<A, Status>
     where
         Q: Message + Debug,
@@ -105,7 +102,7 @@ impl Side {
         self.ask_but(path, request, &[]).await
     }
 
-    /// Asks and records; the numbers of the fields `but` are not compared.
+    /// Sends a unary request and records the response, masking the nonzero values of `ignored_fields`.
     pub async fn ask_but<Q, A>(&mut self, path: &'static str, request: Q, but: &[&str]) -> Result<A, Status>
     where
         Q: Message + Debug,
@@ -116,7 +113,7 @@ impl Side {
         answer
     }
 
-    /// Asks for a server stream and records all of it.
+    /// Calls a server-streaming RPC and records all messages and the final status.
     pub async fn ask_all<Q, A>(&mut self, path: &'static str, request: Q) -> Vec<A>
     where
         Q: Message + Debug,
@@ -129,12 +126,12 @@ impl Side {
         messages
     }
 
-    /// Opens a stream with a first message.
+    /// Opens a bidirectional stream and sends `first` on it.
     pub fn open_stream<Q: Message + Debug>(&mut self, path: &'static str, first: &Q) -> Stream {
         self.wire.stream(path, Bytes::from(first.encode_to_vec()), &[])
     }
 
-    /// Records an answer that came in another way.
+    /// Records a response that the caller obtained itself, for example from a stream.
     pub fn note<A: Debug>(&mut self, request: impl Display, answer: &Result<A, Status>, but: &[&str]) {
         let answer = match answer {
             Ok(answer) => format!("{answer:#?}"),
@@ -143,13 +140,13 @@ impl Side {
         self.write(request.to_string(), answer, but);
     }
 
-    /// Records plain text.
+    /// Records a request and a response given as plain text.
     pub fn write(&mut self, request: String, answer: String, but: &[&str]) {
         let (request, answer) = (self.normal(request, but), self.normal(answer, but));
         self.entries.push(Entry { request, answer });
     }
 
-    /// The record.
+    /// Returns the recorded transcript.
     pub fn into_entries(self) -> Vec<Entry> {
         self.entries
     }
@@ -158,7 +155,7 @@ impl Side {
         for (from, to) in &self.names {
             text = text.replace(from, to);
         }
-        // Go's text form of messages puts one or two spaces at random, on purpose.
+        // Go's protobuf text format deliberately varies between one and two spaces.
         text = text.replace("  alarm:", " alarm:");
         for field in VOLATILE.iter().chain(but) {
             text = without_number(&text, field);
@@ -167,7 +164,7 @@ impl Side {
     }
 }
 
-/// An error as the record shows it: code and text.
+/// Formats a gRPC error as its code and message, for the transcript.
 pub fn brief(status: &Status) -> String {
     format!("error {:?} ({}) {:?}", status.code(), status.code() as i32, status.message())
 }
@@ -189,29 +186,29 @@ fn without_number(text: &str, field: &str) -> String {
     out
 }
 
-/// All places where two records differ, as text for people; empty where they are equal.
+/// Returns a readable report of the differences between two transcripts, or an empty string if they are equal.
 pub fn differences(theirs: &[Entry], ours: &[Entry]) -> String {
     let mut out = String::new();
     let mut found = 0;
     for (number, (go, own)) in theirs.iter().zip(ours).enumerate() {
         if go.request != own.request {
             let _ =
-                writeln!(out, "#{number}: the conversations part: Go was asked {}\nours {}", go.request, own.request);
+                writeln!(out, "#{number}: requests diverge:\nGo etcd: {}\noxetcd: {}", go.request, own.request);
             found += 1;
             break;
         }
         if go.answer != own.answer {
             found += 1;
             let (go_shown, own_shown) = (cut(&go.answer), cut(&own.answer));
-            let _ = writeln!(out, "#{number} {}\n--- Go\n{go_shown}\n--- ours\n{own_shown}\n", go.request);
+            let _ = writeln!(out, "#{number} {}\n--- Go etcd\n{go_shown}\n--- oxetcd\n{own_shown}\n", go.request);
         }
     }
     if found == 0 && theirs.len() != ours.len() {
         found += 1;
-        let _ = writeln!(out, "Go gave {} answers, ours {}", theirs.len(), ours.len());
+        let _ = writeln!(out, "Go etcd sent {} responses, oxetcd {}", theirs.len(), ours.len());
     }
     if found > 0 {
-        let _ = writeln!(out, "{found} of {} answers differ", theirs.len());
+        let _ = writeln!(out, "{found} of {} responses differ", theirs.len());
     }
     out
 }
@@ -221,7 +218,7 @@ fn cut(text: &str) -> &str {
     &text[..end]
 }
 
-/// Holds one conversation with one program on an empty folder, once that says its final versions.
+/// Starts `binary` on an empty data directory, waits for its final storage version, runs `script` against it, and returns the transcript.
 pub async fn hold<F>(binary: &Path, label: &str, flags: &[&str], talk: F) -> Vec<Entry>
 where
     F: AsyncFnOnce(&mut Side),
@@ -234,8 +231,7 @@ where
     side.into_entries()
 }
 
-/// [`hold`] with a member of `binary` through `proxy`'s proxy, started with these flags: the names of things are still the
-/// member's own.
+/// Like [`run_script`], but connects through a gRPC proxy that is started from the `proxy` binary with `flags`. Transcript placeholders still refer to the member's IDs and addresses.
 pub async fn hold_through_proxy<F>(binary: &Path, proxy: &Path, label: &str, flags: &[&str], talk: F) -> Vec<Entry>
 where
     F: AsyncFnOnce(&mut Side),
@@ -246,11 +242,10 @@ where
     talk_through_proxy(side, proxy, &server.client_address(), flags, talk).await
 }
 
-/// Of members that lead for as long as a conversation takes, whatever the machine does: another leader would be heard in the
-/// answers. The shortest lease is longer with it.
+/// Flag that keeps the leader stable on a slow machine, because a leader change would alter the responses. It also raises the minimum lease TTL.
 pub const STEADY: &str = "--election-timeout=5000";
 
-/// [`hold_through_proxy`] of ours with three members of ours, each of which is asked in its turn.
+/// Like [`run_script_via_proxy`], but with an oxetcd proxy that spreads requests over three oxetcd members.
 pub async fn hold_before_three<F>(label: &str, flags: &[&str], talk: F) -> Vec<Entry>
 where
     F: AsyncFnOnce(&mut Side),
@@ -271,7 +266,7 @@ where
 {
     side.until_versions_settle().await;
     let endpoints = format!("--endpoints={endpoints}");
-    // Without an address of its own the proxy shows the members as they are.
+    // Without an advertised URL, the proxy returns the real member list instead of listing itself.
     let own = [endpoints.as_str(), "--advertise-client-url="];
     let flags: Vec<&str> = own.into_iter().chain(flags.iter().copied()).collect();
     let proxy = Proxy::start(proxy, "grpc-proxy", &flags, "started gRPC proxy");
@@ -281,7 +276,7 @@ where
     side.into_entries()
 }
 
-/// Tests that hold a conversation with Go etcd 3.7 and with ours, each started with the flags, and want equal answers.
+/// Defines tests that run a script against Go etcd 3.7 and oxetcd, both started with `flags`, and assert that the responses are equal.
 #[macro_export]
 macro_rules! conversations {
     (flags: $flags:expr; $($name:ident => $talk:path,)*) => {$(
@@ -294,7 +289,7 @@ macro_rules! conversations {
             let ours = $crate::record::hold(&$crate::places::our_etcd(), label, flags, talk).await;
             let text = $crate::record::differences(&theirs, &ours);
             assert!(text.is_empty(), "{text}");
-            println!("{label}: {} equal answers", ours.len());
+            println!("{label}: {} responses match", ours.len());
         }
     )*};
 }
@@ -322,11 +317,11 @@ mod tests {
     fn each_difference_shows_request_and_both_answers() {
         let text = differences(&[entry("ask", "one"), entry("b", "x")], &[entry("ask", "two"), entry("b", "x")]);
         assert!(text.contains("ask") && text.contains("one") && text.contains("two"), "{text}");
-        assert!(text.contains("1 of 2 answers differ"), "{text}");
+        assert!(text.contains("1 of 2 responses differ"), "{text}");
     }
 
     #[test]
     fn a_missing_answer_is_a_difference() {
-        assert!(differences(&[entry("a", "1")], &[]).contains("Go gave 1 answers, ours 0"));
+        assert!(differences(&[entry("a", "1")], &[]).contains("Go etcd sent 1 responses, oxetcd 0"));
     }
 }

@@ -1,7 +1,6 @@
-//! Clients that read and write a few keys concurrently through all members, and write down what they were told.
+//! Clients that concurrently read and write a few keys through all members and record the history of their operations.
 //!
-//! What they write down is judged by [`crate::linear`]; [`judge`] also compares it with the store's own events. An error
-//! leaves open whether a write happened, unless it says that nothing was proposed ([`was_not_proposed`]).
+//! [`crate::linear`] checks the history for linearizability, and [`verify_history`] also compares it with the store's events. After an error, the outcome of a write is unknown, unless the error proves that it was never proposed (see [`was_not_proposed`]).
 
 use crate::ask::{self, Op};
 use crate::cluster::Seats;
@@ -18,22 +17,22 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::{Code, Status};
 
-/// Before all keys of these clients.
+/// Prefix of all keys that the workload uses.
 const PREFIX: &str = "r/";
-/// How long a client waits before it goes elsewhere after an error.
+/// Delay before a client tries another member after an error.
 const BACK_OFF: Duration = Duration::from_millis(20);
 
-/// What the clients do.
+/// Parameters of the recorded workload.
 #[derive(Clone, Debug)]
 pub struct Habits {
     pub seed: u64,
     pub clients: u64,
     pub keys: u64,
-    /// Between an answer and the next request.
+    /// Delay between a response and the client's next request.
     pub pause: Duration,
-    /// How long an answer may take.
+    /// Timeout for each request.
     pub patience: Duration,
-    /// How long a call that was not proposed is tried again, at other members. Past it the test fails. `None`: not at all.
+    /// How long a failed read, or a write that was never proposed, is retried on other members before the test fails. `None` disables retries.
     pub insist: Option<Duration>,
 }
 
@@ -50,7 +49,7 @@ impl Default for Habits {
     }
 }
 
-/// Clients at work.
+/// Handle to the running workload clients.
 #[derive(Debug)]
 pub struct Recorder {
     shared: Arc<Shared>,
@@ -64,7 +63,7 @@ struct Shared {
     started: Instant,
     urls: Mutex<Vec<String>>,
     book: Mutex<Book>,
-    /// How many writes were acknowledged.
+    /// Number of acknowledged writes.
     acknowledged: watch::Sender<u64>,
 }
 
@@ -76,18 +75,18 @@ struct Book {
     marks: Vec<(u64, u64)>,
 }
 
-/// What the clients wrote down.
+/// The operations and errors that the workload clients recorded.
 #[derive(Debug)]
 pub struct Record {
     pub operations: Vec<Operation>,
-    /// How often each error came.
+    /// Number of occurrences of each error.
     pub errors: BTreeMap<String, u64>,
-    /// When each [`Recorder::mark`] was made, and the term then.
+    /// The time and raft term of each call to [`Recorder::mark`].
     marks: Vec<(u64, u64)>,
 }
 
 impl Record {
-    /// Between each two marks: how many writes were sent that stayed open, and by how much the term grew.
+    /// Returns, for each test phase delimited by `Recorder::mark`, the number of writes with an unknown outcome and the increase in the raft term.
     pub fn parts(&self) -> Vec<(u64, u64)> {
         let open = self.operations.iter().filter(|operation| operation.outcome == Outcome::Unknown);
         let part = |(&(from, before), &(till, after)): (&(u64, u64), &(u64, u64))| {
@@ -98,7 +97,7 @@ impl Record {
 }
 
 impl Recorder {
-    /// Starts the clients.
+    /// Starts the workload clients against the members at `urls`.
     pub fn start(habits: Habits, urls: Vec<String>) -> Recorder {
         let (stop, stopped) = watch::channel(false);
         let clients = habits.clients;
@@ -116,21 +115,21 @@ impl Recorder {
         Recorder { shared, stop, clients: tasks }
     }
 
-    /// From now on clients go to these members.
+    /// Replaces the member URLs that the clients choose from.
     pub fn redirect(&self, urls: Vec<String>) {
         *lock(&self.shared.urls) = urls;
     }
 
-    /// Here begins the next part of the record ([`Record::parts`]); the cluster is in this term.
+    /// Marks the start of the next test phase (see [`Record::phases`]). `term` is the cluster's current raft term.
     pub fn mark(&self, term: u64) {
         let mut book = lock(&self.shared.book);
         book.marks.push((nanos(&self.shared), term));
     }
 
-    /// Waits until `more` writes that were asked for after now are acknowledged; answers when the first of them was.
+    /// Waits until `writes` writes sent after this call are acknowledged, and returns the time of the first acknowledgment.
     ///
     /// # Errors
-    /// They are not, in time.
+    /// Fails if that takes longer than `timeout`.
     pub async fn progress(&self, more: usize, patience: Duration) -> Result<Instant, String> {
         let (from, began) = (nanos(&self.shared), Instant::now());
         let mut count = self.shared.acknowledged.subscribe();
@@ -139,25 +138,25 @@ impl Recorder {
                 if let Some(first) = self.shared.first_of(more, from) {
                     return first;
                 }
-                count.changed().await.expect("the sender is held here");
+                count.changed().await.expect("the recorder owns the channel's sender");
             }
         };
         let done = tokio::time::timeout(patience, waiting).await;
         let first =
-            done.map_err(|_| format!("no {more} writes within {patience:?}; errors so far: {:?}", self.errors()))?;
+            done.map_err(|_| format!("fewer than {more} writes succeeded within {patience:?}; errors so far: {:?}", self.errors()))?;
         Ok(began + Duration::from_nanos(first - from))
     }
 
-    /// How often each error came so far.
+    /// Returns the number of occurrences of each error so far.
     pub fn errors(&self) -> BTreeMap<String, u64> {
         lock(&self.shared.book).errors.clone()
     }
 
-    /// Stops the clients; answers what they wrote down.
+    /// Stops the clients and returns the recorded history.
     pub async fn end(mut self) -> Record {
         self.stop.send_replace(true);
         while let Some(done) = self.clients.join_next().await {
-            done.unwrap_or_else(|e| panic!("a client: {e}"));
+            done.unwrap_or_else(|e| panic!("client task failed: {e}"));
         }
         let book = std::mem::take(&mut *lock(&self.shared.book));
         Record { operations: book.operations, errors: book.errors, marks: book.marks }
@@ -165,7 +164,7 @@ impl Recorder {
 }
 
 impl Shared {
-    /// When the first of `more` writes that began after `from` was answered.
+    /// Returns the earliest acknowledgment time among the writes sent after `start`, once at least `writes` of them have succeeded.
     fn first_of(&self, more: usize, from: u64) -> Option<u64> {
         let book = lock(&self.book);
         let later = |o: &&Operation| o.from > from && matches!(o.outcome, Outcome::Written { .. });
@@ -187,7 +186,7 @@ impl Shared {
         if let Err(error) = answer {
             *book.errors.entry(plain(error)).or_default() += 1;
         }
-        // What was not proposed did not happen; a read without an answer says nothing.
+        // Omit writes that were never proposed and reads that failed, because neither constrains the history.
         let nothing = call == Call::Get && answer.is_err() || answer.as_ref().is_err_and(was_not_proposed);
         if !nothing {
             book.operations.push(Operation { key: key.to_owned(), call, from, till, outcome });
@@ -200,25 +199,25 @@ impl Shared {
 }
 
 fn nanos(shared: &Shared) -> u64 {
-    u64::try_from(shared.started.elapsed().as_nanos()).expect("a test does not last 500 years")
+    u64::try_from(shared.started.elapsed().as_nanos()).expect("elapsed nanoseconds should fit in u64")
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(|poison| poison.into_inner())
 }
 
-/// An error without addresses.
+/// Formats only the code and message of an error, so that errors from different addresses are counted together.
 fn plain(error: &Status) -> String {
     format!("{:?}: {}", error.code(), error.message())
 }
 
-/// The member says, or the connection shows, that the request was not proposed.
+/// Returns whether `error` proves that the request was never proposed to raft.
 pub fn was_not_proposed(error: &Status) -> bool {
     let said = ["etcdserver: no leader", "etcdserver: too many requests", "raft proposal dropped"];
     said.iter().any(|text| error.message().contains(text)) || was_not_sent(error)
 }
 
-/// There was no connection to send it on.
+/// Returns whether the request failed before it was sent, because there was no connection.
 fn was_not_sent(error: &Status) -> bool {
     let mut source = std::error::Error::source(error);
     while let Some(cause) = source {
@@ -235,7 +234,7 @@ struct Client {
     rng: Rng,
     url: String,
     wires: BTreeMap<String, Wire>,
-    /// What it saw last.
+    /// The last content that this client observed for each key.
     seen: BTreeMap<String, Option<Content>>,
 }
 
@@ -273,7 +272,7 @@ impl Client {
         }
     }
 
-    /// Asks, maybe several members, until it is answered or open.
+    /// Sends `call`. If retries are enabled, tries other members until the call succeeds or its outcome is unknown.
     async fn perform(&mut self, key: &str, call: Call, stopped: &watch::Receiver<bool>) {
         let began = Instant::now();
         loop {
@@ -288,7 +287,7 @@ impl Client {
             tokio::time::sleep(BACK_OFF).await;
             let again = call == Call::Get || was_not_proposed(&error);
             let Some(insist) = self.shared.habits.insist.filter(|_| again && !*stopped.borrow()) else { return };
-            assert!(began.elapsed() < insist, "{call:?} of {key} finds nobody for {insist:?}: {error:?}");
+            assert!(began.elapsed() < insist, "no member accepted {call:?} on {key} within {insist:?}: {error:?}");
         }
     }
 
@@ -317,10 +316,10 @@ impl Client {
     }
 }
 
-/// One call. A serializable get asks one member what it has, which may be old.
+/// Sends one request. A serializable get reads the member's local state, which may be stale.
 ///
 /// # Errors
-/// What the member says, or its silence.
+/// Returns the member's error, or a timeout error if it does not respond.
 pub async fn send(wire: &Wire, key: &str, call: Call, serializable: bool) -> Result<Outcome, Status> {
     match call {
         Call::Get => {
@@ -337,7 +336,7 @@ pub async fn send(wire: &Wire, key: &str, call: Call, serializable: bool) -> Res
     }
 }
 
-/// A value has a hundred bytes.
+/// Encodes `value` as a zero-padded decimal string of 100 bytes.
 fn text_of(value: u64) -> String {
     format!("{value:0100}")
 }
@@ -370,21 +369,21 @@ fn read(answer: &pb::RangeResponse) -> Outcome {
 
 fn content(kv: &KeyValue) -> Content {
     let value = std::str::from_utf8(&kv.value).ok().and_then(|text| text.parse().ok());
-    let value = value.unwrap_or_else(|| panic!("no value of ours: {kv:?}"));
+    let value = value.unwrap_or_else(|| panic!("value was not written by this workload: {kv:?}"));
     Content { value, revision: kv.mod_revision }
 }
 
-/// All writes of these clients that a store holds, from its own history: `(revision, key, value)`.
+/// Reads the workload's writes from a member's watch history, as `(revision, key, value)`.
 pub async fn events(url: &str) -> Vec<(i64, String, u64)> {
     let wire = Wire::connect(url).await;
-    let everything: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("a range is answered");
+    let everything: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("Range failed");
     let newest =
         everything.kvs.iter().filter(|kv| kv.key.starts_with(PREFIX.as_bytes())).map(|kv| kv.mod_revision).max();
     let request = pb::WatchCreateRequest { start_revision: 1, ..ask::watch(PREFIX, &ask::prefix_end(PREFIX)) };
     let mut stream = wire.stream(ask::WATCH, ask::create(request).encode_to_vec().into(), &[]);
     let mut all: Vec<(i64, String, u64)> = Vec::new();
     while all.last().map(|event| event.0) < newest {
-        let response: pb::WatchResponse = stream.next().await.expect("it goes on").expect("it does not end");
+        let response: pb::WatchResponse = stream.next().await.expect("watch stream failed").expect("watch stream ended early");
         assert!(!response.canceled, "{response:?}");
         for kv in response.events.into_iter().filter_map(|event| event.kv) {
             all.push((kv.mod_revision, String::from_utf8_lossy(&kv.key).into_owned(), content(&kv).value));
@@ -393,13 +392,13 @@ pub async fn events(url: &str) -> Vec<(i64, String, u64)> {
     all
 }
 
-/// All members agree, the answers can be those of one store, and each acknowledged write is in it.
+/// Asserts that all members have the same data, that the history is linearizable, and that every member has every acknowledged write.
 pub async fn judge(seats: &Seats, record: &Record) -> Judged {
     seats.agree().await;
     let judged = check(&record.operations).unwrap_or_else(|e| panic!("not linearizable: {e}"));
     for n in seats.running() {
         let events = events(&seats.url(n)).await;
-        check_log(&record.operations, &events).unwrap_or_else(|e| panic!("by the events of member {n}: {e}"));
+        check_log(&record.operations, &events).unwrap_or_else(|e| panic!("history does not match the events of member {n}: {e}"));
     }
     judged
 }

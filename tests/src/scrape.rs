@@ -1,20 +1,19 @@
-//! A `/metrics` page, taken apart: what there is, not how much of it.
+//! Parses Prometheus `/metrics` output and compares metric names, types, labels and buckets, ignoring sample values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// One metric.
+/// The type, label sets and bucket bounds of a Prometheus metric family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Family {
-    /// `counter`, `gauge`, `histogram`, `summary`.
+    /// The metric type: `counter`, `gauge`, `histogram` or `summary`.
     pub kind: String,
-    /// Each set of labels that there is, `le` and `quantile` left out: with the values of those that name something fixed,
-    /// else with the names alone.
+    /// The distinct label sets, without `le` and `quantile`. Labels with deterministic values include the value, and others only the name.
     pub labels: BTreeSet<String>,
-    /// Bounds of buckets, and quantiles, as numbers.
+    /// Histogram bucket bounds and summary quantiles, in a normalized number format.
     pub bounds: BTreeSet<String>,
 }
 
-/// Labels whose values are the same on every server that did the same.
+/// Labels whose values are the same on all servers that handled the same requests.
 const FIXED: [&str; 11] = [
     "type",
     "name",
@@ -29,24 +28,24 @@ const FIXED: [&str; 11] = [
     "code",
 ];
 
-/// All metrics of a page by name.
+/// Parses a metrics page into metric families, keyed by name.
 pub fn families(page: &str) -> BTreeMap<String, Family> {
     let mut all: BTreeMap<String, Family> = BTreeMap::new();
     let mut current = String::new();
     for line in page.lines() {
         if let Some(declared) = line.strip_prefix("# TYPE ") {
-            let (name, kind) = declared.split_once(' ').expect("a name and a type");
+            let (name, kind) = declared.split_once(' ').expect("TYPE line should have a name and a type");
             current = name.to_owned();
             all.insert(current.clone(), Family { kind: kind.to_owned(), ..Family::default() });
         } else if !line.starts_with('#') && !line.is_empty() {
-            let family = all.get_mut(&current).unwrap_or_else(|| panic!("{line} has no type"));
+            let family = all.get_mut(&current).unwrap_or_else(|| panic!("sample has no preceding TYPE line: {line}"));
             note(family, line);
         }
     }
     all
 }
 
-/// The value of a line that begins so.
+/// Returns the sample value of `series`, which is a metric name followed by its labels.
 pub fn value(page: &str, series: &str) -> Option<f64> {
     let line = page.lines().find(|line| line.strip_prefix(series).is_some_and(|rest| rest.starts_with(' ')))?;
     line.rsplit_once(' ')?.1.parse().ok()
@@ -56,10 +55,10 @@ fn note(family: &mut Family, line: &str) {
     let labels = line.split_once('{').and_then(|(_, rest)| rest.rsplit_once('}')).map_or("", |(labels, _)| labels);
     let mut set = BTreeSet::new();
     for pair in labels.split(',').filter(|pair| !pair.is_empty()) {
-        let (name, value) = pair.split_once('=').expect("a label");
+        let (name, value) = pair.split_once('=').expect("label should have the form name=value");
         match name {
             "le" | "quantile" => {
-                let bound: f64 = value.trim_matches('"').replace("+Inf", "inf").parse().expect("a number");
+                let bound: f64 = value.trim_matches('"').replace("+Inf", "inf").parse().expect("bucket bound or quantile should be a number");
                 family.bounds.insert(format!("{bound:.6}"));
             }
             _ if FIXED.contains(&name) => drop(set.insert(pair.to_owned())),
@@ -69,7 +68,7 @@ fn note(family: &mut Family, line: &str) {
     family.labels.insert(set.into_iter().collect::<Vec<_>>().join(","));
 }
 
-/// Where two pages differ, a line each, which begins with the metric's name.
+/// Returns one line per difference between the metrics pages of Go etcd and oxetcd. Each line starts with the metric name.
 pub fn differences(theirs: &str, ours: &str) -> Vec<String> {
     let (theirs, ours) = (families(theirs), families(ours));
     let mut found = Vec::new();
@@ -79,10 +78,10 @@ pub fn differences(theirs: &str, ours: &str) -> Vec<String> {
             continue;
         };
         if family.kind != own.kind {
-            found.push(format!("{name}: {} there, {} here", family.kind, own.kind));
+            found.push(format!("{name}: {} in Go etcd, {} in oxetcd", family.kind, own.kind));
         }
         if family.bounds != own.bounds {
-            found.push(format!("{name}: bounds {:?} there, {:?} here", family.bounds, own.bounds));
+            found.push(format!("{name}: bounds {:?} in Go etcd, {:?} in oxetcd", family.bounds, own.bounds));
         }
         found.extend(family.labels.difference(&own.labels).map(|labels| format!("{name}: without {{{labels}}}")));
         found.extend(own.labels.difference(&family.labels).map(|labels| format!("{name}: with {{{labels}}}")));
@@ -102,7 +101,7 @@ mod tests {
     fn pages_are_compared_by_what_there_is() {
         assert_eq!(differences(PAGE, PAGE), Vec::<String>::new());
         assert_eq!(differences(PAGE, &PAGE.replace("0.5", "7").replace("} 1", "} 9")), Vec::<String>::new());
-        assert_eq!(differences(PAGE, &PAGE.replace("gauge", "counter")), ["b: gauge there, counter here"]);
+        assert_eq!(differences(PAGE, &PAGE.replace("gauge", "counter")), ["b: gauge in Go etcd, counter in oxetcd"]);
         assert_eq!(differences(PAGE, &PAGE.replace("Put", "Txn")).len(), 2);
         assert_eq!(differences(PAGE, &PAGE.replace("0.1", "0.2")).len(), 1);
         assert_eq!(value(PAGE, "b"), Some(2e9));

@@ -1,30 +1,30 @@
-//! Scratch folders that vanish with their owner.
+//! Temporary directories that are removed on drop.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 static NEXT: AtomicU64 = AtomicU64::new(0);
 
-/// A folder below the system's temporary one; removed on drop, unless `OXETCD_KEEP` is set.
+/// A temporary directory that is removed on drop, unless `OXETCD_KEEP` is set.
 #[derive(Debug)]
 pub struct TempDir {
     path: PathBuf,
 }
 
-/// A file system in memory, as Linux has it.
+/// The standard tmpfs mount on Linux.
 const MEMORY: &str = "/dev/shm";
-/// What must be free there: seven members, two tests at once, two segments of 64 MiB a member, and room to spare.
+/// Free bytes required to use tmpfs: enough for two concurrent tests with seven members and two 64 MiB WAL segments per member, plus headroom.
 const MEMORY_FREE_MIN: u64 = 4 << 30;
 
 impl TempDir {
-    /// Makes an empty folder whose name holds `label`, this process's id and a counter.
+    /// Creates an empty directory whose name contains `label`, the process ID and a counter.
     pub fn new(label: &str) -> TempDir {
         TempDir::below(&std::env::temp_dir(), label)
     }
 
-    /// A folder for the members of a cluster, in memory where there is room. The members of two tests that sync to one
-    /// small disk stall each other for seconds now and then, and then elect new leaders, as they should: what
-    /// a test says about leaders would hold on a quiet machine only.
+    /// Creates a directory for a cluster's data, on tmpfs if it has enough space.
+    ///
+    /// Concurrent tests that fsync to one slow disk can stall each other for seconds. That triggers elections and would make assertions about the leader flaky.
     pub fn for_cluster(label: &str) -> TempDir {
         let memory = Path::new(MEMORY);
         let room = rustix::fs::statvfs(memory).is_ok_and(|disk| disk.f_bavail * disk.f_frsize >= MEMORY_FREE_MIN);
@@ -38,16 +38,16 @@ impl TempDir {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = base.join(format!("oxetcd-{label}-{}-{number}", std::process::id()));
         let _ = std::fs::remove_dir_all(&path);
-        std::fs::create_dir_all(&path).expect("the temporary folder is writable");
+        std::fs::create_dir_all(&path).expect("failed to create a temporary directory");
         TempDir { path }
     }
 
-    /// The folder.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// A path inside the folder.
+    /// Returns the path of `name` inside the directory.
     pub fn join(&self, name: &str) -> PathBuf {
         self.path.join(name)
     }
@@ -61,7 +61,7 @@ impl Drop for TempDir {
     }
 }
 
-/// Copies a folder with everything in it.
+/// Copies a directory recursively.
 pub fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
     std::fs::create_dir_all(to)?;
     for entry in std::fs::read_dir(from)? {

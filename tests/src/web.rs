@@ -1,14 +1,14 @@
-//! Plain HTTP/1.1, as curl speaks it: one request a connection, its answer whole or line by line.
+//! A minimal HTTP/1.1 client, similar to curl. It sends one request per connection and reads the response in full or line by line.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::time::Duration;
 
-/// How long the next bytes of an answer may take.
+/// Timeout for each read from the socket.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Headers that say something about the answer; the others are the libraries' own.
+/// Response headers that are compared between servers. The others depend on the HTTP library.
 const SHOWN: [&str; 10] = [
     "access-control-allow-headers",
     "access-control-allow-methods",
@@ -22,7 +22,7 @@ const SHOWN: [&str; 10] = [
     "x-content-type-options",
 ];
 
-/// A whole answer.
+/// A complete HTTP response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Reply {
     pub status: u16,
@@ -31,12 +31,12 @@ pub struct Reply {
 }
 
 impl Reply {
-    /// Its body as JSON.
+    /// Parses the body as JSON, and panics if it is invalid.
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.body).unwrap_or_else(|e| panic!("{e}: {}", self.body))
     }
 
-    /// Status, telling headers and body.
+    /// Formats the status, the compared headers and the body for a transcript.
     pub fn shown(&self) -> String {
         let telling = self.headers.iter().filter(|(name, _)| SHOWN.contains(&name.as_str()));
         let headers: String = telling.map(|(name, value)| format!("{name}: {value}\n")).collect();
@@ -44,29 +44,29 @@ impl Reply {
     }
 }
 
-/// An answer that is still coming.
+/// An HTTP response whose body has not been read completely.
 #[derive(Debug)]
 pub struct Coming {
     pub head: Reply,
     reader: BufReader<TcpStream>,
-    /// Bytes of this chunk that are to come; `None`: the body is not chunked.
+    /// Bytes remaining in the current chunk, or `None` if the body does not use chunked encoding.
     chunk: Option<usize>,
     ended: bool,
 }
 
-/// Sends a request whose body is whole; reads all of the answer.
+/// Sends a request and reads the complete response.
 pub fn send(address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
     open(address, method, path, headers, body).whole()
 }
 
-/// `curl -d body http://address/path`.
+/// Sends a POST request, like `curl -d body http://address/path`.
 pub fn post(address: &str, path: &str, body: &str) -> Reply {
     send(address, "POST", path, &[], body)
 }
 
-/// Sends a request; reads the head of the answer.
+/// Sends a request and reads only the status line and headers of the response.
 pub fn open(address: &str, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Coming {
-    let mut stream = TcpStream::connect(address).expect("the server listens");
+    let mut stream = TcpStream::connect(address).expect("failed to connect to the server");
     stream.set_read_timeout(Some(PATIENCE)).expect("a nonzero timeout is valid");
     let given = |name: &str| headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name));
     let mut request = format!("{method} {path} HTTP/1.1\r\n");
@@ -82,7 +82,7 @@ pub fn open(address: &str, method: &str, path: &str, headers: &[(&str, &str)], b
     if method != "GET" {
         request += &format!("Content-Length: {}\r\n", body.len());
     }
-    stream.write_all(format!("{request}\r\n{body}").as_bytes()).expect("the server reads");
+    stream.write_all(format!("{request}\r\n{body}").as_bytes()).expect("failed to send the request");
     Coming::begin(stream)
 }
 
@@ -90,12 +90,12 @@ impl Coming {
     fn begin(stream: TcpStream) -> Coming {
         let mut reader = BufReader::new(stream);
         let mut line = String::new();
-        reader.read_line(&mut line).expect("an answer");
+        reader.read_line(&mut line).expect("failed to read the status line");
         let status = line.split(' ').nth(1).and_then(|text| text.parse().ok());
         let mut head = Reply { status: status.unwrap_or_default(), ..Reply::default() };
         loop {
             line.clear();
-            reader.read_line(&mut line).expect("the answer goes on");
+            reader.read_line(&mut line).expect("failed to read a response header");
             let Some((name, value)) = line.trim_end().split_once(':') else { break };
             head.headers.insert(name.to_ascii_lowercase(), value.trim().to_owned());
         }
@@ -103,19 +103,19 @@ impl Coming {
         Coming { head, reader, chunk: chunked.then_some(0), ended: false }
     }
 
-    /// The next bytes; none at the end.
+    /// Reads the next part of the body. Returns an empty vector at the end.
     fn piece(&mut self) -> Vec<u8> {
         let mut piece = vec![0; 64 << 10];
         let length = match self.chunk {
             _ if self.ended => 0,
-            None => self.reader.read(&mut piece).expect("the answer goes on"),
+            None => self.reader.read(&mut piece).expect("failed to read the response body"),
             Some(0) => {
                 let mut size = String::new();
-                self.reader.read_line(&mut size).expect("a chunk");
-                let size = usize::from_str_radix(size.trim(), 16).expect("a chunk's size");
+                self.reader.read_line(&mut size).expect("failed to read the chunk size");
+                let size = usize::from_str_radix(size.trim(), 16).expect("chunk size should be hexadecimal");
                 piece.resize(size, 0);
-                self.reader.read_exact(&mut piece).expect("a whole chunk");
-                self.reader.read_line(&mut String::new()).expect("its end");
+                self.reader.read_exact(&mut piece).expect("failed to read the chunk data");
+                self.reader.read_line(&mut String::new()).expect("failed to read the chunk terminator");
                 size
             }
             Some(_) => 0,
@@ -125,8 +125,7 @@ impl Coming {
         piece
     }
 
-    /// The next line of the body, without its end; what follows in the same piece is lost if `lines` are not asked
-    /// together.
+    /// Reads until `count` body lines have arrived or the body ends, and returns all lines read. Nothing is buffered between calls, so lines that may share a chunk must be requested together.
     pub fn lines(&mut self, count: usize) -> Vec<String> {
         let mut held = Vec::new();
         while held.iter().filter(|byte| **byte == b'\n').count() < count {
@@ -139,13 +138,13 @@ impl Coming {
         String::from_utf8_lossy(&held).lines().map(str::to_owned).collect()
     }
 
-    /// Reads to the end, as text.
+    /// Reads the rest of the body as text and returns the complete response.
     pub fn whole(self) -> Reply {
         let (head, body) = self.bytes();
         Reply { body: String::from_utf8_lossy(&body).into_owned(), ..head }
     }
 
-    /// Reads to the end: the head, and the body as it is.
+    /// Reads the rest of the body, and returns the response head and the raw body bytes.
     pub fn bytes(mut self) -> (Reply, Vec<u8>) {
         let length = self.head.headers.get("content-length").and_then(|text| text.parse::<usize>().ok());
         let mut body = Vec::new();
@@ -159,12 +158,12 @@ impl Coming {
         (self.head, body)
     }
 
-    /// The connection, behind the head: for what is no HTTP any longer.
+    /// Returns the response head and the underlying connection, for use after a protocol upgrade.
     pub fn into_parts(self) -> (Reply, BufReader<TcpStream>) {
         (self.head, self.reader)
     }
 
-    /// Hangs up.
+    /// Closes the connection.
     pub fn hang_up(self) {
         let _ = self.reader.get_ref().shutdown(Shutdown::Both);
     }

@@ -1,7 +1,6 @@
-//! A gRPC client without stubs: the path is a string, the messages are bytes.
+//! A gRPC client without generated stubs. It takes a method path and encoded messages.
 //!
-//! What a server says about malformed, unknown or oversize requests is under test too, so nothing here may
-//! refuse a request first.
+//! It never validates requests, because tests check how the server handles malformed, unknown and oversized ones.
 
 use std::time::{Duration, Instant};
 
@@ -14,54 +13,54 @@ use tonic::metadata::{AsciiMetadataKey, AsciiMetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
-/// How long an answer may take; past it the record shows [`silence`].
+/// Default response timeout. After it, a call fails with [`timeout_status`].
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
-/// How long a [`Wire::steady`] asks again.
+/// How long a client created by [`Wire::retrying`] keeps retrying a request.
 const STEADFASTNESS: Duration = Duration::from_secs(120);
-/// Between two of its questions.
+/// Delay between retries of a request.
 const BREATH: Duration = Duration::from_millis(20);
 
-/// One connection to one server.
+/// A raw gRPC connection to one server.
 #[derive(Clone, Debug)]
 pub struct Wire {
     channel: Channel,
-    /// For one answer.
+    /// Timeout for a single attempt of a request.
     patience: Duration,
-    /// For asking again where the cluster's state was why there is no answer.
+    /// How long to retry requests that fail because the leader is missing or has changed.
     steadfastness: Duration,
 }
 
-/// What goes with a request besides its message.
+/// gRPC request metadata, as name-value pairs.
 pub type Metadata<'a> = &'a [(&'static str, &'a str)];
 
 impl Wire {
     /// Connects to `http://host:port`.
     pub async fn connect(url: &str) -> Wire {
-        let endpoint = Endpoint::from_shared(url.to_owned()).expect("the harness makes valid URLs");
+        let endpoint = Endpoint::from_shared(url.to_owned()).expect("test URL should be valid");
         let channel = endpoint.connect().await.unwrap_or_else(|error| panic!("cannot connect to {url}: {error}"));
         Wire { channel, patience: PATIENCE, steadfastness: Duration::ZERO }
     }
 
-    /// A connection that asks again while leaders change: for members of clusters, where that is not what the test is
-    /// about. On a machine whose disk or cores stall for an election timeout, leaders change at any moment. An answer
-    /// that was lost is asked for again too, so the request may be carried out twice.
+    /// Creates a client that retries unary requests across leader changes, for cluster tests that are not about elections.
+    ///
+    /// The leader can change whenever the disk or CPU stalls for an election timeout. Requests whose response was lost are also retried, so they may be applied twice.
     pub fn steady(url: &str) -> Wire {
         Wire { steadfastness: STEADFASTNESS, ..Wire::lazy(url, PATIENCE) }
     }
 
-    /// A connection that is made when it is needed, and again after it broke. An answer may take `patience`.
+    /// Creates a client that connects on first use and reconnects after failures. `timeout` limits each request.
     pub fn lazy(url: &str, patience: Duration) -> Wire {
-        let endpoint = Endpoint::from_shared(url.to_owned()).expect("the harness makes valid URLs");
+        let endpoint = Endpoint::from_shared(url.to_owned()).expect("test URL should be valid");
         Wire { channel: endpoint.connect_timeout(patience).connect_lazy(), patience, steadfastness: Duration::ZERO }
     }
 
-    /// A unary call.
+    /// Sends a unary request and decodes the response.
     pub async fn unary<Q: Message, A: Message + Default>(&self, path: &'static str, request: &Q) -> Result<A, Status> {
         decode(self.bytes(path, request.encode_to_vec().into(), &[]).await?)
     }
 
-    /// A unary call with raw bytes and metadata.
+    /// Sends an encoded unary request with `metadata` and returns the encoded response.
     pub async fn bytes(&self, path: &'static str, request: Bytes, metadata: Metadata<'_>) -> Result<Bytes, Status> {
         let end = Instant::now() + self.steadfastness;
         loop {
@@ -84,17 +83,17 @@ impl Wire {
             .map(|reply| reply.into_inner())
     }
 
-    /// Opens a stream in both directions and lets its first message be `first`; works for server streams too.
+    /// Opens a bidirectional or server-streaming call and sends `first` as its first message.
     pub fn stream(&self, path: &'static str, first: Bytes, metadata: Metadata<'_>) -> Stream {
         let (requests, outgoing) = mpsc::unbounded_channel();
         let (answers, incoming) = mpsc::unbounded_channel();
-        requests.send(first).expect("the receiver is held here");
+        requests.send(first).expect("the channel's receiver is still in scope");
         let request = with_metadata(UnboundedReceiverStream::new(outgoing), metadata);
         tokio::spawn(pump(self.grpc(), request, path, answers));
         Stream { requests: Some(requests), incoming }
     }
 
-    /// All messages of a server stream, and how it ended.
+    /// Calls a server-streaming RPC and returns all its messages and the final status.
     pub async fn collect<Q: Message, A: Message + Default>(
         &self,
         path: &'static str,
@@ -119,23 +118,23 @@ impl Wire {
     }
 }
 
-/// There is no answer since there was no leader, or since it changed.
+/// Returns whether `status` may be caused by a missing leader or a leader change.
 fn between_leaders(status: &Status) -> bool {
     match status.code() {
         Code::Unavailable => status.message() != "etcdserver: rpc not supported for learner",
         Code::DeadlineExceeded => true,
-        // Go's leader that is about to hand over says it so.
+        // Go etcd returns this error while a leadership transfer is in progress.
         Code::Unknown => status.message().contains("raft proposal dropped"),
         _ => false,
     }
 }
 
-/// What stands in a record where a server did not answer in time.
+/// Returns the error that the harness reports when a server does not respond in time.
 pub fn silence() -> Status {
-    Status::new(Code::DeadlineExceeded, "(no answer within the test's patience)")
+    Status::new(Code::DeadlineExceeded, "(no response within the test timeout)")
 }
 
-/// A stream; its messages are read by a task of its own, so a server is never slowed down by the test.
+/// A streaming gRPC call. A background task reads its messages, so the test never applies backpressure to the server.
 #[derive(Debug)]
 pub struct Stream {
     requests: Option<mpsc::UnboundedSender<Bytes>>,
@@ -143,24 +142,24 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Sends a message; nothing happens on a half-closed or ended stream.
+    /// Sends a message. Does nothing if the stream is half-closed or has ended.
     pub fn send<Q: Message>(&self, request: &Q) {
         if let Some(requests) = &self.requests {
             let _ = requests.send(request.encode_to_vec().into());
         }
     }
 
-    /// Says that no more requests come.
+    /// Closes the request side of the stream.
     pub fn half_close(&mut self) {
         self.requests = None;
     }
 
-    /// The next message; `None` where the stream ended well; [`silence`] where nothing came.
+    /// Returns the next message, or `None` if the stream ended with an OK status. Fails with [`timeout_status`] if nothing arrives in time.
     pub async fn next<A: Message + Default>(&mut self) -> Result<Option<A>, Status> {
         self.next_within(PATIENCE).await
     }
 
-    /// [`Stream::next`] with another patience.
+    /// Like [`Stream::next`], but with a custom timeout.
     pub async fn next_within<A: Message + Default>(&mut self, patience: Duration) -> Result<Option<A>, Status> {
         match tokio::time::timeout(patience, self.incoming.recv()).await {
             Ok(Some(Ok(bytes))) => decode(bytes).map(Some),
@@ -191,7 +190,7 @@ async fn pump(
     }
 }
 
-/// Passes messages on until the stream or the test is done; dropping the stream cancels it at the server.
+/// Forwards messages until the stream ends or the test drops the receiver. Dropping the stream cancels the call on the server.
 async fn forward(mut stream: tonic::Streaming<Bytes>, answers: &Answers) {
     loop {
         let message = tokio::select! {
@@ -202,7 +201,7 @@ async fn forward(mut stream: tonic::Streaming<Bytes>, answers: &Answers) {
             Ok(Some(bytes)) => answers.send(Ok(bytes)).is_err(),
             Ok(None) => true,
             Err(status) => {
-                // A test that is done does not listen any more.
+                // Ignore the send error, because the test may have dropped the receiver.
                 drop(answers.send(Err(status)));
                 true
             }
@@ -214,7 +213,7 @@ async fn forward(mut stream: tonic::Streaming<Bytes>, answers: &Answers) {
 }
 
 fn decode<A: Message + Default>(bytes: Bytes) -> Result<A, Status> {
-    A::decode(bytes).map_err(|error| Status::data_loss(format!("(undecodable answer: {error})")))
+    A::decode(bytes).map_err(|error| Status::data_loss(format!("(failed to decode the response: {error})")))
 }
 
 fn path_of(path: &'static str) -> http::uri::PathAndQuery {
@@ -225,14 +224,14 @@ fn with_metadata<T>(message: T, metadata: Metadata<'_>) -> Request<T> {
     let mut request = Request::new(message);
     for (name, value) in metadata {
         let name = AsciiMetadataKey::from_static(name);
-        // Not `from_str`: values outside ASCII are part of the test.
-        let value = AsciiMetadataValue::try_from(value.as_bytes().to_vec()).expect("no control characters");
+        // Convert from bytes instead of using `from_str`, because tests send non-ASCII values.
+        let value = AsciiMetadataValue::try_from(value.as_bytes().to_vec()).expect("metadata value should not contain control characters");
         request.metadata_mut().append(name, value);
     }
     request
 }
 
-/// Messages as they are.
+/// A gRPC codec that passes message bytes through unchanged.
 #[derive(Clone, Copy, Debug, Default)]
 struct RawCodec;
 

@@ -1,5 +1,4 @@
-//! Authentication and permissions beside Go etcd 3.7: every call by every kind of caller, data directories that change
-//! hands, signed tokens, mixed clusters (3.6 and 3.5, too), and where passwords must not be. Needs `OXETCD_REFERENCE`.
+//! Compares authentication and permissions with Go etcd 3.7. Covers every RPC for every kind of caller, data directories shared between the two implementations, JWTs, mixed clusters (also with 3.6 and 3.5), and password leaks. Requires `OXETCD_REFERENCE`.
 
 use api::pb::authpb::permission::Type;
 use api::pb::etcdserverpb as pb;
@@ -18,7 +17,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-/// Hashing is to be quick here.
+/// Sets the minimum bcrypt cost to keep password hashing fast.
 const QUICK: &str = "--bcrypt-cost=4";
 
 conversations! {
@@ -27,7 +26,7 @@ conversations! {
     keys_and_ranges_by_permission => auth::ranges,
 }
 
-/// Asks with a token.
+/// Sends a unary request with an auth token.
 async fn with<A: Message + Default>(
     wire: &Wire,
     token: &str,
@@ -35,7 +34,7 @@ async fn with<A: Message + Default>(
     request: &impl Message,
 ) -> Result<A, Status> {
     let answer = wire.bytes(path, request.encode_to_vec().into(), &[("token", token)]).await?;
-    Ok(A::decode(answer).expect("an answer can be read"))
+    Ok(A::decode(answer).expect("failed to decode the response"))
 }
 
 async fn login(wire: &Wire, name: &str) -> Result<String, Status> {
@@ -53,10 +52,10 @@ async fn range(wire: &Wire, token: &str, key: &str, end: &str) -> Result<pb::Ran
 }
 
 async fn auth_status(wire: &Wire, token: &str) -> pb::AuthStatusResponse {
-    with(wire, token, "/etcdserverpb.Auth/AuthStatus", &pb::AuthStatusRequest {}).await.expect("root may ask")
+    with(wire, token, "/etcdserverpb.Auth/AuthStatus", &pb::AuthStatusRequest {}).await.expect("request as root failed")
 }
 
-/// Waits until a member knows a token that another one gave out: Go's refuse one whose entry they have not applied yet.
+/// Waits until a member accepts a token issued by another member. Go etcd rejects a token until it has applied the raft entry that created it.
 async fn known(wire: &Wire, token: String) -> String {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -64,16 +63,16 @@ async fn known(wire: &Wire, token: String) -> String {
             with(wire, &token, "/etcdserverpb.Auth/AuthStatus", &pb::AuthStatusRequest {}).await;
         match status {
             Ok(_) => return token,
-            // Go's before 3.7 know the token, and tell root only.
+            // Before 3.7, Go etcd restricts AuthStatus to root, so this error means that the token was accepted.
             Err(e) if e.code() == Code::PermissionDenied => return token,
             Err(e) => assert!(e.code() == Code::Unauthenticated && Instant::now() < end, "{e}"),
         }
     }
 }
 
-/// A token that all of them know.
+/// Logs in at one member and returns the token once all members accept it.
 async fn login_to_all(wires: &[Wire; 3], asked: usize, name: &str) -> String {
-    let mut token = login(&wires[asked], name).await.expect("everybody has a password");
+    let mut token = login(&wires[asked], name).await.expect("login failed");
     for wire in wires {
         token = known(wire, token).await;
     }
@@ -81,27 +80,27 @@ async fn login_to_all(wires: &[Wire; 3], asked: usize, name: &str) -> String {
 }
 
 async fn hash_kv(wire: &Wire, token: &str) -> u32 {
-    let hash: pb::HashKvResponse = with(wire, token, ask::HASH_KV, &ask::hash_kv(0)).await.expect("root may ask");
+    let hash: pb::HashKvResponse = with(wire, token, ask::HASH_KV, &ask::hash_kv(0)).await.expect("HashKV as root failed");
     hash.hash
 }
 
-/// What everybody may do follows from what is on disk, whoever wrote it.
+/// Asserts that the server enforces the stored test users' permissions. Returns the KV hash and the auth revision.
 async fn serves_as_before(server: &Server) -> (u32, u64) {
     let wire = Wire::connect(&server.client_url()).await;
     let (root, reader, writer) =
         (login(&wire, "root").await, login(&wire, "reader").await, login(&wire, "writer").await);
-    let [root, reader, writer] = [root, reader, writer].map(|token| token.expect("the passwords are as they were"));
-    assert_eq!(range(&wire, &reader, "k/", "k0").await.expect("the reader reads").count, 1);
+    let [root, reader, writer] = [root, reader, writer].map(|token| token.expect("login with the stored password failed"));
+    assert_eq!(range(&wire, &reader, "k/", "k0").await.expect("read as the reader user failed").count, 1);
     assert_eq!(range(&wire, &reader, "k/", "\0").await.unwrap_err().code(), Code::PermissionDenied);
     assert_eq!(put(&wire, &reader, "k/a").await.unwrap_err().code(), Code::PermissionDenied);
-    put(&wire, &writer, "k/a").await.expect("the writer writes");
+    put(&wire, &writer, "k/a").await.expect("put as the writer user failed");
     assert_eq!(put(&wire, &writer, "secret").await.unwrap_err().code(), Code::PermissionDenied);
     let bare = wire.unary::<_, pb::RangeResponse>(ask::RANGE, &ask::get("k/a")).await.unwrap_err();
     assert_eq!(bare.message(), "etcdserver: user name is empty");
     (hash_kv(&wire, &root).await, auth_status(&wire, &root).await.auth_revision)
 }
 
-/// One directory under both programs in turn; HashKV is Go's, and Go's tools find the file well.
+/// Runs oxetcd and Go etcd alternately on one data directory. HashKV must match, and Go etcd's tools must accept the backend file.
 #[tokio::test]
 async fn a_directory_with_users_changes_hands() {
     let Some(reference) = Reference::find() else { return };
@@ -114,17 +113,17 @@ async fn a_directory_with_users_changes_hands() {
         let side = Side::open(&server).await;
         auth::users(&side).await;
         let wire = Wire::connect(&server.client_url()).await;
-        let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k/a", "v")).await.expect("not enabled yet");
+        let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k/a", "v")).await.expect("put before enabling auth failed");
         let _: pb::AuthEnableResponse =
-            wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("root is there");
+            wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
         let before = serves_as_before(&server).await;
         server.stop();
         let server = launch.clone().with_binary(second).start();
-        let token = login(&Wire::connect(&server.client_url()).await, "root").await.expect("the password is as it was");
+        let token = login(&Wire::connect(&server.client_url()).await, "root").await.expect("login with the stored password failed");
         let hash = hash_kv(&Wire::connect(&server.client_url()).await, &token).await;
         assert_eq!(hash, before.0, "HashKV after {} and then {}", first.display(), second.display());
         let after = serves_as_before(&server).await;
-        assert_eq!(after.1, before.1, "the revision of users and roles");
+        assert_eq!(after.1, before.1, "auth revision changed");
         server.stop();
         let db = data.join("member/snap/db");
         let check = stdout_of(Command::new(reference.tool("bbolt")).arg("check").arg(&db));
@@ -136,7 +135,7 @@ async fn a_directory_with_users_changes_hands() {
     }
 }
 
-/// The records of users and roles in a page store, as Go's tool shows them.
+/// Returns the contents of the backend's auth buckets, as printed by Go's `bbolt` tool.
 fn records(reference: &Reference, data: &Path) -> String {
     let dump = |bucket: &str| {
         let mut command = Command::new(reference.tool("bbolt"));
@@ -154,8 +153,7 @@ fn records(reference: &Reference, data: &Path) -> String {
     ["auth", "authRoles", "authUsers"].map(dump).concat()
 }
 
-/// Members of both kinds in one cluster: whoever is asked, all know; tokens of one are good at all; their records are
-/// equal to the byte.
+/// Checks mixed clusters of oxetcd and the given Go etcd version: auth changes reach every member, tokens are valid on every member, and the auth buckets are byte-identical.
 async fn agree_on_users_roles_and_tokens(version: &str) {
     let (Some(reference), Some(go)) = (Reference::find(), go_etcd(version)) else { return };
     these_agree(&reference, [our_etcd(), go.clone(), our_etcd()]).await;
@@ -168,18 +166,18 @@ async fn these_agree(reference: &Reference, binaries: [PathBuf; 3]) {
     seats.leader().await;
     let wires = [seats.steady(0), seats.steady(1), seats.steady(2)];
     auth::users(&Side::open(seats.server(0)).await).await;
-    let _: pb::AuthEnableResponse = wires[1].unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("enabled");
+    let _: pb::AuthEnableResponse = wires[1].unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
     let (mut n, mut tokens) = (0, Vec::new());
     for asked in 0..3 {
         let root = login_to_all(&wires, asked, "root").await;
-        // Many permissions, some with the same key: their order is Go's, whoever applies them.
+        // Grant many permissions, some with equal keys. Every member must sort them in the same order as Go etcd.
         for end in 0..20 {
             let key = format!("k{}", end % 5);
             let perm = auth::permission(Type::Read, &key, &format!("m{}{end}", asked));
             let request = auth::granted("other", perm);
             let done: Result<pb::AuthRoleGrantPermissionResponse, Status> =
                 with(&wires[(asked + end) % 3], &root, auth::GRANT_PERMISSION, &request).await;
-            done.unwrap_or_else(|e| panic!("{end} by {asked}: {e}\n{}", seats.logs()));
+            done.unwrap_or_else(|e| panic!("grant {end} with a token from member {asked} failed: {e}\n{}", seats.logs()));
         }
         tokens.push(login_to_all(&wires, asked, "writer").await);
         for wire in &wires {
@@ -193,20 +191,20 @@ async fn these_agree(reference: &Reference, binaries: [PathBuf; 3]) {
     let root = login_to_all(&wires, 0, "root").await;
     let mut revisions = std::collections::BTreeSet::new();
     for wire in &wires {
-        // Through the log: the member has applied what came before.
+        // AuthStatus goes through raft, so the member has applied all earlier entries when it responds.
         revisions.insert(auth_status(wire, &root).await.auth_revision);
     }
     assert_eq!(revisions.len(), 1, "{revisions:?}");
     let _: pb::AuthDisableResponse =
-        with(&wires[2], &root, auth::DISABLE, &pb::AuthDisableRequest {}).await.expect("disabled");
+        with(&wires[2], &root, auth::DISABLE, &pb::AuthDisableRequest {}).await.expect("failed to disable auth");
     seats.agree().await;
     for n in 0..3 {
         seats.stop(n);
     }
     let records: Vec<String> = (1..=3).map(|n| records(reference, &folder.join(&format!("members/m{n}")))).collect();
     assert!(records[0].contains("authUsers/writer") && records[0].contains("authRoles/other"), "{}", records[0]);
-    assert_eq!(records[0], records[1], "ours and Go's");
-    assert_eq!(records[2], records[1], "ours and Go's");
+    assert_eq!(records[0], records[1], "auth buckets differ between oxetcd and Go etcd");
+    assert_eq!(records[2], records[1], "auth buckets differ between oxetcd and Go etcd");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -224,36 +222,36 @@ async fn members_of_go_3_5_agree_with_ours_on_users_roles_and_tokens() {
     agree_on_users_roles_and_tokens("3.5").await;
 }
 
-/// T8: a revocation of the leader's own is root's, whichever kind leads.
+/// Checks that leases expire with auth enabled. The leader, whether oxetcd or Go etcd, must revoke them as root.
 async fn lease_of_both_kinds_ends(seats: &Seats, wires: &[Wire; 3]) {
     let root = login_to_all(wires, 0, "root").await;
-    let _: pb::LeaseGrantResponse = with(&wires[0], &root, ask::GRANT, &ask::grant(5, 1)).await.expect("a lease");
+    let _: pb::LeaseGrantResponse = with(&wires[0], &root, ask::GRANT, &ask::grant(5, 1)).await.expect("lease grant failed");
     let attached = pb::PutRequest { lease: 5, ..ask::put("ends", "v") };
-    let _: pb::PutResponse = with(&wires[0], &root, ask::PUT, &attached).await.expect("a put");
+    let _: pb::PutResponse = with(&wires[0], &root, ask::PUT, &attached).await.expect("put failed");
     let end = Instant::now() + PATIENCE;
-    while range(&wires[1], &root, "ends", "").await.expect("root may read").count > 0 {
-        assert!(Instant::now() < end, "the lease does not end\n{}", seats.logs());
+    while range(&wires[1], &root, "ends", "").await.expect("request as root failed").count > 0 {
+        assert!(Instant::now() < end, "the lease did not expire\n{}", seats.logs());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     for wire in wires {
-        assert_eq!(range(wire, &root, "ends", "").await.expect("root may read").count, 0);
+        assert_eq!(range(wire, &root, "ends", "").await.expect("request as root failed").count, 0);
     }
 }
 
-/// Followers ask the leader, on behalf of those who may ask.
+/// Checks permissions on the requests that followers forward to the leader: lease TTL, lease keep-alive and member promotion.
 async fn what_only_the_leader_knows(wires: &[Wire; 3]) {
     let (root, writer) = (login_to_all(wires, 0, "root").await, login_to_all(wires, 0, "writer").await);
-    let _: pb::LeaseGrantResponse = with(&wires[0], &writer, ask::GRANT, &ask::grant(6, 60)).await.expect("a lease");
+    let _: pb::LeaseGrantResponse = with(&wires[0], &writer, ask::GRANT, &ask::grant(6, 60)).await.expect("lease grant failed");
     for key in ["k/leased", "secret"] {
         let attached = pb::PutRequest { lease: 6, ..ask::put(key, "v") };
-        let _: pb::PutResponse = with(&wires[0], &root, ask::PUT, &attached).await.expect("root may");
+        let _: pb::PutResponse = with(&wires[0], &root, ask::PUT, &attached).await.expect("request as root failed");
     }
     for wire in wires {
-        // Through the log: the member knows of the lease.
+        // AuthStatus goes through raft, so the member has applied the lease grant when it responds.
         auth_status(wire, &root).await;
         let request = pb::LeaseTimeToLiveRequest { id: 6, keys: true };
         let lease: pb::LeaseTimeToLiveResponse =
-            with(wire, &root, ask::TIME_TO_LIVE, &request).await.expect("root may");
+            with(wire, &root, ask::TIME_TO_LIVE, &request).await.expect("request as root failed");
         assert_eq!((lease.granted_ttl, lease.keys.len()), (60, 2));
         let told: Result<pb::LeaseTimeToLiveResponse, Status> = with(wire, &writer, ask::TIME_TO_LIVE, &request).await;
         assert_eq!(told.unwrap_err().code(), Code::PermissionDenied, "CVE-2023-32082");
@@ -272,14 +270,13 @@ async fn what_only_the_leader_knows(wires: &[Wire; 3]) {
     }
 }
 
-/// T7: a member of either kind that was away gets the other's database, and with it users and roles: what it applies
-/// afterwards it refuses and allows as the others do.
+/// A member (oxetcd or Go etcd) that catches up from a database snapshot must load the snapshot's users and roles, and enforce the same permissions as the other members.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_gets_the_database_has_its_users_too() {
     let Some(reference) = Reference::find() else { return };
     let (ours, go) = (our_etcd(), reference.program("3.7", "etcd"));
     let flags = [QUICK, "--snapshot-count=20", "--snapshot-catchup-entries=5"];
-    // A leader keeps its log for a while after it sent a database: each kind has a cluster of its own.
+    // Use a new cluster for each implementation, because a leader delays raft log compaction after sending a database snapshot.
     for away in [0, 1] {
         let folder = TempDir::for_cluster("auth-snapshot");
         let mut seats = Seats::found(&[ours.clone(), go.clone(), ours.clone(), go.clone()], folder.path(), &flags);
@@ -288,11 +285,11 @@ async fn a_member_that_gets_the_database_has_its_users_too() {
         seats.stop(away);
         let through = seats.steady(away + 2);
         seats.put_soon(away + 2, "k/before").await;
-        let _: pb::AuthEnableResponse = through.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("enabled");
-        let root = login(&through, "root").await.expect("root has a password");
+        let _: pb::AuthEnableResponse = through.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
+        let root = login(&through, "root").await.expect("login failed");
         let _: pb::AuthRoleAddResponse =
-            with(&through, &root, auth::ROLE_ADD, &auth::role("new")).await.expect("root may");
-        // More than the hundred entries that any leader keeps.
+            with(&through, &root, auth::ROLE_ADD, &auth::role("new")).await.expect("request as root failed");
+        // Write more than the 100 raft log entries that a leader always retains.
         for n in 0..300 {
             put(&through, &root, &format!("k/{n}")).await.unwrap_or_else(|e| panic!("{e}\n{}", seats.logs()));
         }
@@ -314,12 +311,12 @@ async fn a_member_that_gets_the_database_has_its_users_too() {
         assert_eq!(revisions.len(), 1, "{revisions:?}\n{}", seats.logs());
         let root = known(&back, root_again(&seats).await).await;
         let _: pb::AuthDisableResponse =
-            with(&back, &root, auth::DISABLE, &pb::AuthDisableRequest {}).await.expect("disabled");
+            with(&back, &root, auth::DISABLE, &pb::AuthDisableRequest {}).await.expect("failed to disable auth");
         seats.agree().await;
     }
 }
 
-/// A member that stood still applies the end of a user's tokens and his next login in one go.
+/// A resumed member applies a password change, which invalidates the user's tokens, and the next login in one batch. The new token must remain valid.
 #[tokio::test]
 async fn a_member_that_stood_still_knows_the_newest_token() {
     let folder = TempDir::for_cluster("auth-still");
@@ -327,8 +324,8 @@ async fn a_member_that_stood_still_knows_the_newest_token() {
     let leader = seats.leader().await;
     auth::users(&Side::open(seats.server(leader)).await).await;
     let (through, still) = (seats.steady(leader), (leader + 1) % 3);
-    let _: pb::AuthEnableResponse = through.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("enabled");
-    let root = login(&through, "root").await.expect("root has a password");
+    let _: pb::AuthEnableResponse = through.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
+    let root = login(&through, "root").await.expect("login failed");
     for round in 0..5 {
         seats.server(still).pause();
         let change = pb::AuthUserChangePasswordRequest {
@@ -337,8 +334,8 @@ async fn a_member_that_stood_still_knows_the_newest_token() {
             ..Default::default()
         };
         let path = "/etcdserverpb.Auth/UserChangePassword";
-        let _: pb::AuthUserChangePasswordResponse = with(&through, &root, path, &change).await.expect("root may");
-        let token = login(&through, "reader").await.expect("with the new one");
+        let _: pb::AuthUserChangePasswordResponse = with(&through, &root, path, &change).await.expect("request as root failed");
+        let token = login(&through, "reader").await.expect("login with the new password failed");
         seats.server(still).signal(rustix::process::Signal::CONT);
         let answer = range(&seats.steady(still), &token, "k/", "k0").await;
         answer.unwrap_or_else(|e| panic!("round {round}: {e}\n{}", seats.logs()));
@@ -349,7 +346,7 @@ async fn root_again(seats: &Seats) -> String {
     login(&seats.steady(2), "root").await.unwrap_or_else(|e| panic!("{e}\n{}", seats.logs()))
 }
 
-/// As soon as the member has caught up.
+/// Logs in as `writer`, retrying until the member has caught up.
 async fn login_soon(wire: &Wire) -> String {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -361,7 +358,7 @@ async fn login_soon(wire: &Wire) -> String {
     }
 }
 
-/// A member that can't sign tokens still ends leases, as root; and says why nobody gets a token.
+/// A member with a verify-only JWT key still revokes expired leases as root, and rejects logins with a clear error.
 #[tokio::test]
 async fn leases_end_where_nobody_can_sign_a_token() {
     let folder = TempDir::new("auth-verify");
@@ -373,10 +370,10 @@ async fn leases_end_where_nobody_can_sign_a_token() {
     let server = launch.start();
     let side = Side::open(&server).await;
     auth::users(&side).await;
-    let _: pb::LeaseGrantResponse = side.wire.unary(ask::GRANT, &ask::grant(5, 4)).await.expect("a lease");
+    let _: pb::LeaseGrantResponse = side.wire.unary(ask::GRANT, &ask::grant(5, 4)).await.expect("lease grant failed");
     let attached = pb::PutRequest { lease: 5, ..ask::put("k/ends", "v") };
-    let _: pb::PutResponse = side.wire.unary(ask::PUT, &attached).await.expect("a put");
-    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("enabled");
+    let _: pb::PutResponse = side.wire.unary(ask::PUT, &attached).await.expect("put failed");
+    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
     let reader = auth::log_in(&side, "reader").await;
     server.stop();
     launch.flags = vec![QUICK.into(), verifying];
@@ -385,13 +382,13 @@ async fn leases_end_where_nobody_can_sign_a_token() {
     let refused = login(&wire, "reader").await.unwrap_err();
     assert_eq!(refused.message(), "auth: token signing attempted with verify-only key");
     let end = Instant::now() + PATIENCE;
-    while range(&wire, &reader, "k/ends", "").await.expect("the token is still good").count > 0 {
-        assert!(Instant::now() < end, "the lease does not end\n{}", server.log());
+    while range(&wire, &reader, "k/ends", "").await.expect("the token should still be valid").count > 0 {
+        assert!(Instant::now() < end, "the lease did not expire\n{}", server.log());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
-/// At this cost a hash takes days: whoever may not have one must not begin it, since logins wait behind.
+/// At bcrypt cost 31 a hash takes days. An unauthorized UserAdd must be rejected before hashing, or it would block all logins.
 #[tokio::test]
 async fn strangers_passwords_are_not_hashed() {
     let folder = TempDir::new("auth-strangers");
@@ -399,26 +396,26 @@ async fn strangers_passwords_are_not_hashed() {
     let server = launch.start();
     let side = Side::open(&server).await;
     auth::users(&side).await;
-    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("on");
+    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
     server.stop();
     launch.flags = vec!["--bcrypt-cost=31".into()];
     let server = launch.start();
     let wire = Wire::connect(&server.client_url()).await;
-    let writer = login(&wire, "writer").await.expect("hashes that are there are cheap");
+    let writer = login(&wire, "writer").await.expect("login against an existing low-cost hash failed");
     for _ in 0..10 {
         let added: Result<pb::AuthUserAddResponse, _> = wire.unary(auth::USER_ADD, &auth::user("new")).await;
         assert_eq!(added.unwrap_err().message(), "etcdserver: user name is empty");
         let added: Result<pb::AuthUserAddResponse, _> = with(&wire, &writer, auth::USER_ADD, &auth::user("new")).await;
         assert_eq!(added.unwrap_err().code(), Code::PermissionDenied);
     }
-    login(&wire, "writer").await.expect("nobody is in the way");
+    login(&wire, "writer").await.expect("login should not be blocked by password hashing");
 }
 
 fn key(name: &str) -> String {
     format!("{}/testdata/jwt/{name}", env!("CARGO_MANIFEST_DIR"))
 }
 
-/// Tokens that Go signed are good here, and the other way round, by every method there is.
+/// oxetcd and Go etcd accept each other's JWTs for every family of signing methods.
 #[tokio::test]
 async fn signed_tokens_are_good_on_either_side() {
     let Some(reference) = Reference::find() else { return };
@@ -444,7 +441,7 @@ async fn signed_tokens_are_good_on_either_side() {
         for server in &servers {
             let side = Side::open(server).await;
             auth::users(&side).await;
-            let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("on");
+            let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
             tokens.push(auth::log_in(&side, "writer").await);
         }
         for server in &servers {
@@ -454,10 +451,10 @@ async fn signed_tokens_are_good_on_either_side() {
                 let forged = token.replacen('.', ".e", 1);
                 assert_eq!(put(&wire, &forged, "k/a").await.unwrap_err().code(), Code::Unauthenticated, "{method}");
             }
-            // A change of users makes all tokens old.
-            let root = login(&wire, "root").await.expect("root has a password");
+            // Any auth change increments the auth revision, which invalidates existing JWTs.
+            let root = login(&wire, "root").await.expect("login failed");
             let _: pb::AuthRoleAddResponse =
-                with(&wire, &root, auth::ROLE_ADD, &auth::role("new")).await.expect("root may");
+                with(&wire, &root, auth::ROLE_ADD, &auth::role("new")).await.expect("request as root failed");
             let old = put(&wire, &tokens[0], "k/a").await.unwrap_err();
             assert_eq!(old.message(), "etcdserver: revision of auth store is old", "{method}");
         }
@@ -468,33 +465,33 @@ async fn signed_tokens_are_good_on_either_side() {
 async fn new_keys_of_signed_tokens_count_without_a_restart_and_bad_ones_never() {
     let folder = TempDir::new("auth-new-keys");
     let file = folder.join("hmac.key");
-    std::fs::write(&file, "one").expect("the test's own folder");
+    std::fs::write(&file, "one").expect("failed to write the file");
     let option = format!("--auth-token=jwt,sign-method=HS256,priv-key={}", file.display());
     let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[QUICK, &option]).start();
     let side = Side::open(&server).await;
     auth::users(&side).await;
-    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("on");
+    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
     let old = auth::log_in(&side, "writer").await;
-    // Whoever asks for metrics has the files looked at.
+    // Scraping the metrics makes the server check the key files for changes.
     let is_stale = || {
         let page = oxetcd_tests::web::send(&server.client_address(), "GET", "/metrics", &[], "").body;
         oxetcd_tests::scrape::value(&page, "oxetcd_tls_files_stale{side=\"token\"}") == Some(1.0)
     };
-    std::fs::write(&file, "").expect("the test's own folder");
+    std::fs::write(&file, "").expect("failed to write the file");
     assert!(is_stale());
-    put(&side.wire, &old, "k/a").await.expect("the old key is in use");
-    std::fs::write(&file, "two").expect("the test's own folder");
+    put(&side.wire, &old, "k/a").await.expect("the previous JWT key should remain in use");
+    std::fs::write(&file, "two").expect("failed to write the file");
     assert!(!is_stale());
     assert_eq!(put(&side.wire, &old, "k/a").await.unwrap_err().code(), Code::Unauthenticated);
     let new = auth::log_in(&side, "writer").await;
-    put(&side.wire, &new, "k/a").await.expect("a token of the new key");
+    put(&side.wire, &new, "k/a").await.expect("a token signed with the new key should be accepted");
 }
 
-/// GHSA-528j-9r78-wffx and CVE-2021-28235: passwords were in the log of requests and in messages.
+/// Regression test for GHSA-528j-9r78-wffx and CVE-2021-28235, where plaintext passwords leaked into the WAL and into debug output.
 #[tokio::test]
 async fn passwords_are_neither_in_files_nor_in_messages() {
     const PLANTED: [&str; 4] = ["planted-added-1", "planted-changed-2", "planted-unwanted-3", "planted-wrong-4"];
-    // What a hash of bcrypt begins with at [`QUICK`]'s cost.
+    // Prefix of a bcrypt hash with cost 4.
     const COST: &[u8] = b"$2a$04$";
     let folder = TempDir::new("auth-secrets");
     let data = folder.join("data");
@@ -508,13 +505,13 @@ async fn passwords_are_neither_in_files_nor_in_messages() {
         ..Default::default()
     };
     let _: pb::AuthUserAddResponse =
-        side.wire.unary(auth::USER_ADD, &add("a", PLANTED[0], false)).await.expect("added");
-    let _: pb::AuthUserAddResponse = side.wire.unary(auth::USER_ADD, &add("b", PLANTED[2], true)).await.expect("added");
+        side.wire.unary(auth::USER_ADD, &add("a", PLANTED[0], false)).await.expect("failed to add the user");
+    let _: pb::AuthUserAddResponse = side.wire.unary(auth::USER_ADD, &add("b", PLANTED[2], true)).await.expect("failed to add the user");
     let password = PLANTED[1].to_owned();
     let change = pb::AuthUserChangePasswordRequest { name: "a".into(), password, ..Default::default() };
     let path = "/etcdserverpb.Auth/UserChangePassword";
-    let _: pb::AuthUserChangePasswordResponse = side.wire.unary(path, &change).await.expect("changed");
-    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("enabled");
+    let _: pb::AuthUserChangePasswordResponse = side.wire.unary(path, &change).await.expect("failed to change the password");
+    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
     for password in [PLANTED[1], PLANTED[3]] {
         let request = pb::AuthenticateRequest { name: "a".into(), password: password.into() };
         let done: Result<pb::AuthenticateResponse, Status> = side.wire.unary(auth::AUTHENTICATE, &request).await;
@@ -526,23 +523,22 @@ async fn passwords_are_neither_in_files_nor_in_messages() {
     let (mut looked_at, mut hashed) = (0, false);
     while let Some(path) = files.pop() {
         if path.is_dir() {
-            files.extend(std::fs::read_dir(&path).expect("the test's own").map(|entry| entry.expect("there").path()));
+            files.extend(std::fs::read_dir(&path).expect("failed to list the directory").map(|entry| entry.expect("failed to read a directory entry").path()));
             continue;
         }
-        let bytes = std::fs::read(&path).expect("the test's own");
+        let bytes = std::fs::read(&path).expect("failed to read the file");
         looked_at += 1;
         hashed |= bytes.windows(COST.len()).any(|w| w == COST);
         for secret in PLANTED {
             assert!(!bytes.windows(secret.len()).any(|w| w == secret.as_bytes()), "{secret} in {}", path.display());
         }
     }
-    assert!(looked_at >= 2, "a log and a page store");
-    assert!(hashed, "a hash by --bcrypt-cost");
+    assert!(looked_at >= 2, "expected at least a WAL file and a backend file");
+    assert!(hashed, "found no password hash with the configured --bcrypt-cost");
     PLANTED.iter().for_each(|secret| assert!(!log.contains(secret), "{secret} in the log"));
 }
 
-/// Uses a token of two seconds for three. False: between two answers there was more than a second, so that nobody knows
-/// whether it had to live.
+/// Uses a token with a 2 s TTL repeatedly for 3 s. Returns `false` if two responses were more than 1 s apart, because the token may then have expired legitimately.
 async fn is_used_for_longer_than_it_lives(side: &Side, token: &str, begun: Instant) -> bool {
     let mut used = begun;
     while begun.elapsed() < Duration::from_secs(3) {
@@ -550,30 +546,30 @@ async fn is_used_for_longer_than_it_lives(side: &Side, token: &str, begun: Insta
         if used.elapsed() > Duration::from_secs(1) {
             return false;
         }
-        answer.expect("a token that is used lives");
+        answer.expect("a token in regular use should not expire");
         used = Instant::now();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     true
 }
 
-/// A simple token lives for as long as it is used, and goes with the password that got it.
+/// Using a simple token refreshes its TTL. Changing the user's password invalidates the token.
 #[tokio::test]
 async fn simple_tokens_end_with_time_and_with_passwords() {
     let folder = TempDir::new("auth-ttl");
     let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[QUICK, "--auth-token-ttl=2"]).start();
     let side = Side::open(&server).await;
     auth::users(&side).await;
-    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("enabled");
+    let _: pb::AuthEnableResponse = side.wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
     let (used, idle) = loop {
         let (idle, begun) = (auth::log_in(&side, "reader").await, Instant::now());
         let used = auth::log_in(&side, "reader").await;
         if is_used_for_longer_than_it_lives(&side, &used, begun).await {
             break (used, idle);
         }
-        println!("this machine stood still: another token");
+        println!("the test machine stalled; retrying with a new token");
     };
-    let (prefix, index) = used.split_once('.').expect("a prefix and an index");
+    let (prefix, index) = used.split_once('.').expect("a simple token should have the form prefix.index");
     assert!(
         prefix.len() == 16 && prefix.bytes().all(|b| b.is_ascii_alphabetic()) && index.parse::<u64>().is_ok(),
         "{used}"
@@ -584,12 +580,12 @@ async fn simple_tokens_end_with_time_and_with_passwords() {
     let (name, password) = ("reader".to_owned(), auth::PASSWORD.to_owned());
     let change = pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
     let path = "/etcdserverpb.Auth/UserChangePassword";
-    let _: pb::AuthUserChangePasswordResponse = with(&side.wire, &root, path, &change).await.expect("root may");
+    let _: pb::AuthUserChangePasswordResponse = with(&side.wire, &root, path, &change).await.expect("request as root failed");
     assert_eq!(range(&side.wire, &used, "k/", "k0").await.unwrap_err().code(), Code::Unauthenticated);
     auth::log_in(&side, "reader").await;
 }
 
-/// Who looks for whoever changed users and roles finds the lines that Go's log has.
+/// User and role changes produce the same log events as in Go etcd, so that audit queries keep working.
 #[test]
 fn changes_of_users_and_roles_are_in_the_log() {
     const CHANGES: &[(&str, &str)] = &[
@@ -616,7 +612,7 @@ fn changes_of_users_and_roles_are_in_the_log() {
             let reply = web::post(&server.client_address(), &format!("/v3/auth/{path}"), body);
             assert_eq!(reply.status, 200, "{path} {body}: {reply:?}");
         }
-        let strange = [("Authorization", "nobody.7")];
+        let strange = [("Authorization", "unknown.7")];
         let refused = web::send(&server.client_address(), "POST", "/v3/kv/put", &strange, r#"{"key":"YQ=="}"#);
         assert_eq!(refused.status, 401, "{refused:?}");
         assert!(server.wait_for_log("invalid auth token", PATIENCE), "{}", server.log());
@@ -627,7 +623,7 @@ fn changes_of_users_and_roles_are_in_the_log() {
             .filter(|line| names.iter().any(|name| line[*name].is_string()) || line["msg"] == "enabled authentication");
         let lines = lines.map(|mut line| {
             for own in ["ts", "caller"] {
-                line.as_object_mut().expect("a line is an object").remove(own);
+                line.as_object_mut().expect("expected a JSON object").remove(own);
             }
             line.to_string()
         });

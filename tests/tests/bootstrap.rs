@@ -1,5 +1,4 @@
-//! How members start in a cluster: who may found one, who may join, what is refused, and in which words. Texts of Go's are
-//! compared with Go's own where `OXETCD_REFERENCE` is set.
+//! Tests bootstrapping and joining a cluster, including the errors for invalid configurations. If `OXETCD_REFERENCE` is set, the error messages are compared with Go etcd's.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::ask;
@@ -14,10 +13,10 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tonic::Status;
 
-/// How long a cluster may take to agree on something.
+/// Maximum time to wait for a cluster to reach an expected state.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Two members named m1 and m2, of which the second has flags of its own.
+/// A running member, m1, and the launch configuration of a second member, m2.
 struct Pair {
     _folder: TempDir,
     first: Server,
@@ -25,7 +24,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// m1 serves alone.
+    /// Starts m1 as a single-member cluster.
     fn new(name: &str) -> Pair {
         let folder = TempDir::for_cluster(name);
         let mut first = Launch::new(&our_etcd(), &folder.join("m1")).with_flags(&["--name=m1"]);
@@ -40,7 +39,7 @@ impl Pair {
         [self.first.launch().clone(), self.second.clone()]
     }
 
-    /// The second with these flags; `BOTH` stands for an initial cluster of both, `FIRST` for the first one's URL.
+    /// Returns m2's launch configuration with extra flags. In the flags, `BOTH` expands to an initial cluster of both members and `FIRST` to m1's peer URL.
     fn second(&self, flags: &[&str]) -> Launch {
         let both = initial_cluster(&self.launches());
         let first = self.first.launch().peer_url();
@@ -62,11 +61,11 @@ impl Pair {
 fn refusal(launch: &Launch) -> Refusal {
     match launch.try_start() {
         Err(refusal) => refusal,
-        Ok(server) => panic!("it started; log:\n{}", server.log()),
+        Ok(server) => panic!("the server started unexpectedly; log:\n{}", server.log()),
     }
 }
 
-/// The `error` of the line that says why it did not start.
+/// Returns the last `error` field in the log of a server that failed to start.
 fn error_of(refusal: &Refusal) -> String {
     assert_eq!(refusal.code, Some(1), "{refusal}");
     let last = refusal.log.lines().rev().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
@@ -74,7 +73,7 @@ fn error_of(refusal: &Refusal) -> String {
     errors.next().unwrap_or_else(|| panic!("no error in {refusal}"))
 }
 
-/// With its list of members sorted: Go's is in no order.
+/// Sorts the member list in an error message, because Go etcd prints members in random order.
 fn in_order(text: &str) -> String {
     let found =
         text.split_once("Members:[").and_then(|(before, rest)| Some((before, rest.split_once("] RemovedMember")?)));
@@ -84,28 +83,28 @@ fn in_order(text: &str) -> String {
     format!("{before}{}{after}", members.concat())
 }
 
-/// What ours and Go's say to the same flags. Ours goes on where Go's ends: with the cure.
+/// Asserts that startup fails with the expected text, and returns the error. It must start with Go etcd's error for the same flags; oxetcd may append a hint.
 fn assert_refused_as_by_go(launch: &Launch, words: &str) -> String {
     let ours = error_of(&refusal(launch));
     assert!(ours.contains(words), "no {words:?} in {ours}");
-    assert!(!launch.data_dir.exists(), "a refused start left something behind");
+    assert!(!launch.data_dir.exists(), "the failed start left a data directory behind");
     if let Some(reference) = Reference::find() {
         let text = refused_by_go(&launch.clone().with_binary(&reference.program("3.7", "etcd")));
-        assert!(in_order(&ours).starts_with(&in_order(&text)), "ours: {ours}\nGo's: {text}");
-        std::fs::remove_dir_all(&launch.data_dir).expect("Go's leftovers can be removed");
+        assert!(in_order(&ours).starts_with(&in_order(&text)), "oxetcd: {ours}\nGo etcd: {text}");
+        std::fs::remove_dir_all(&launch.data_dir).expect("failed to remove Go etcd's data directory");
     }
     ours
 }
 
-/// Go's asks the others for a second in all: where the machine stands still so long, it founds a cluster of its own.
+/// Returns Go etcd's startup error. Tries three times, because Go etcd waits only 1 s for its peers and bootstraps a new cluster if the machine stalls for that long.
 fn refused_by_go(launch: &Launch) -> String {
     for _ in 0..3 {
         match launch.try_start() {
             Err(refusal) if refusal.code.is_some() => return error_of(&refusal),
-            _ => std::fs::remove_dir_all(&launch.data_dir).expect("Go's leftovers can be removed"),
+            _ => std::fs::remove_dir_all(&launch.data_dir).expect("failed to remove Go etcd's data directory"),
         }
     }
-    panic!("Go's starts")
+    panic!("Go etcd started unexpectedly")
 }
 
 async fn put_soon(server: &Server, key: &str) {
@@ -124,7 +123,7 @@ async fn members(server: &Server) -> Vec<pb::Member> {
     let wire = Wire::connect(&server.client_url()).await;
     let request = pb::MemberListRequest { linearizable: true };
     let list: pb::MemberListResponse =
-        wire.unary("/etcdserverpb.Cluster/MemberList", &request).await.expect("a list of members");
+        wire.unary("/etcdserverpb.Cluster/MemberList", &request).await.expect("failed to list members");
     list.members
 }
 
@@ -150,15 +149,15 @@ async fn who_joins_must_name_the_cluster_as_it_is() {
     assert_refused_as_by_go(&launch, "too many learner members in cluster");
 }
 
-/// A peer that says what it is told to say, as often as it is asked and that late; answers its URL. `SELF` in an answer stands for it.
+/// Starts a fake peer that serves a fixed response per path after `delay`, and returns its URL. `SELF` in a response expands to that URL.
 fn peer_that_says(late: Duration, answers: Vec<(&'static str, String)>) -> String {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let url = format!("http://{}", listener.local_addr().expect("it is bound"));
+    let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
+    let url = format!("http://{}", listener.local_addr().expect("the socket has no local address"));
     let own = url.clone();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
-            let mut stream = stream.expect("loopback accepts");
-            let mut lines = BufReader::new(stream.try_clone().expect("a descriptor more")).lines();
+            let mut stream = stream.expect("failed to accept a connection");
+            let mut lines = BufReader::new(stream.try_clone().expect("failed to clone the socket")).lines();
             let asked = lines.next().and_then(Result::ok).unwrap_or_default();
             lines.map_while(Result::ok).take_while(|line| !line.is_empty()).for_each(drop);
             std::thread::sleep(late);
@@ -166,7 +165,7 @@ fn peer_that_says(late: Duration, answers: Vec<(&'static str, String)>) -> Strin
             let body = answers.iter().find(|(known, _)| *known == path).map(|(_, body)| body.replace("SELF", &own));
             let body = body.unwrap_or_default();
             let head = format!("HTTP/1.1 200 OK\r\nX-Etcd-Cluster-ID: 7\r\nContent-Length: {}\r\n", body.len());
-            // Who does not wait for the answer is no concern of this test.
+            // Ignore write errors, because the client may have disconnected already.
             drop(stream.write_all(format!("{head}Connection: close\r\n\r\n{body}").as_bytes()));
         }
     });
@@ -189,18 +188,18 @@ fn a_cluster_of_another_version_is_not_joined() {
             format!("--initial-cluster=m1={},m2={}", peer_that_says(Duration::ZERO, answers), launch.peer_url());
         let joining = launch.clone().with_flags(&["--name=m2", "--initial-cluster-state=existing", &initial]);
         let text = assert_refused_as_by_go(&joining, "incompatible with current running cluster");
-        assert!(text.contains(&format!("member 1 says that the cluster version is {cluster}")), "{text}");
+        assert!(text.contains(&format!("member 1 reports cluster version {cluster}")), "{text}");
     }
 }
 
-/// Names lead to the same place, and the flags' other names do not matter.
+/// When a member joins, peer URLs are compared by resolved address, and the other members' names in `--initial-cluster` are ignored.
 #[tokio::test]
 async fn who_joins_may_name_the_members_otherwise() {
     let pair = Pair::new("join-names");
     let named = pair.second.peer_url();
     pair.add(&named).await;
     let first = pair.first.launch().peer_url();
-    let initial = format!("--initial-cluster=somebody={first},m2={}", named.replace("127.0.0.1", "[::ffff:127.0.0.1]"));
+    let initial = format!("--initial-cluster=other={first},m2={}", named.replace("127.0.0.1", "[::ffff:127.0.0.1]"));
     let launch = pair.second(&[&initial, "--initial-cluster-state=existing"]);
     let second = launch.try_start().unwrap_or_else(|r| panic!("{r}"));
     assert!(status(&second).await.is_learner);
@@ -213,10 +212,10 @@ fn bootstrap_hint(launch: &Launch) -> String {
     assert!(server.wait_for_log("starting etcd server", TIMEOUT), "{}", server.log());
     let log = server.log();
     server.kill();
-    std::fs::remove_dir_all(&launch.data_dir).expect("the member created its data directory");
+    std::fs::remove_dir_all(&launch.data_dir).expect("failed to remove the directory");
     let line = log.lines().find(|line| line.contains("an initial member belongs to a different cluster"));
-    let line: serde_json::Value = serde_json::from_str(line.unwrap_or_else(|| panic!("{log}"))).expect("logs are JSON");
-    line["hint"].as_str().expect("the warning has a hint").to_owned()
+    let line: serde_json::Value = serde_json::from_str(line.unwrap_or_else(|| panic!("{log}"))).expect("invalid JSON");
+    line["hint"].as_str().expect("expected a JSON string").to_owned()
 }
 
 #[tokio::test]
@@ -228,7 +227,7 @@ async fn a_cluster_can_be_rebuilt_member_by_member_on_its_addresses() {
     let mut new = Vec::new();
     for (server, launch) in old.into_iter().zip(launches) {
         server.kill();
-        std::fs::remove_dir_all(&launch.data_dir).expect("the member had a data directory");
+        std::fs::remove_dir_all(&launch.data_dir).expect("failed to remove the directory");
         let server = launch.with_flags(&["--initial-cluster-token=rebuilt"]).spawn();
         assert!(server.wait_for_log("starting etcd server", TIMEOUT), "{}", server.log());
         new.push(server);
@@ -253,7 +252,7 @@ async fn a_member_without_its_data_can_rejoin_to_restore_the_quorum() {
         put_soon(&servers[0], "k").await;
     }
     servers.remove(1).kill();
-    std::fs::remove_dir_all(&launches[1].data_dir).expect("the member had a data directory");
+    std::fs::remove_dir_all(&launches[1].data_dir).expect("failed to remove the directory");
     // The restart makes the survivor forget how much of the log the other member had acknowledged.
     servers.remove(0).stop();
     let survivor = launches[0].spawn();
@@ -267,7 +266,7 @@ async fn a_member_without_its_data_can_rejoin_to_restore_the_quorum() {
 
 async fn keys(server: &Server) -> Vec<String> {
     let wire = Wire::connect(&server.client_url()).await;
-    let all: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("the cluster has a leader");
+    let all: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("range request failed");
     all.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect()
 }
 
@@ -285,7 +284,7 @@ async fn bootstrapping_beside_a_running_cluster_explains_how_to_join_it() {
         second.peer_url()
     );
     assert!(text.ends_with(&cure), "no {cure:?} in {text}");
-    // What it says works.
+    // Following the hint must work.
     pair.add(&second.peer_url()).await;
     let text = bootstrap_hint(&launch);
     assert!(text.contains(", and start it with --initial-cluster-state=existing"), "{text}");
@@ -300,16 +299,16 @@ async fn a_member_that_lost_its_data_is_not_founded_again() {
     let mut servers = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}")).members;
     put_soon(&servers[0], "k").await;
     servers.remove(2).stop();
-    std::fs::remove_dir_all(&launches[2].data_dir).expect("it was there");
+    std::fs::remove_dir_all(&launches[2].data_dir).expect("failed to remove the directory");
     let text = assert_refused_as_by_go(&launches[2], "has already been bootstrapped");
-    let lost = members(&servers[0]).await.into_iter().find(|m| m.name == "m3").expect("it is a member still");
+    let lost = members(&servers[0]).await.into_iter().find(|m| m.name == "m3").expect("m3 should still be a member");
     assert!(text.contains(&format!("member remove {:x}`, then run `etcdctl --endpoints=", lost.id)), "{text}");
     assert!(text.contains("member add m3"), "{text}");
-    // The others are not disturbed, and a founder that was never there may still come: see below.
+    // The failed start must not affect the remaining members.
     put_soon(&servers[1], "k2").await;
 }
 
-/// Two of three are a quorum and serve; the third founder comes late and is let in.
+/// Two of three initial members form a quorum and serve requests. The third can start later.
 #[tokio::test]
 async fn a_founder_may_come_late() {
     let folder = TempDir::for_cluster("late");
@@ -325,7 +324,7 @@ async fn a_founder_may_come_late() {
 async fn founders_with_other_flags_are_told_so() {
     let folder = TempDir::for_cluster("other-flags");
     let launches = plan(&our_etcd(), folder.path(), 2);
-    // Alone it is no quorum: it founds, and waits.
+    // The first member bootstraps and then waits, because it has no quorum on its own.
     let first = launches[0].clone().with_flags(&["--election-timeout=500"]).spawn();
     assert!(first.wait_for_log("starting etcd server", TIMEOUT), "{}", first.log());
     let text = bootstrap_hint(&launches[1].clone().with_flags(&["--initial-cluster-token=other"]));
@@ -340,22 +339,22 @@ async fn founders_with_other_flags_are_told_so() {
 fn the_peer_port_accepts_connections_while_the_member_asks_its_peers() {
     for state in ["new", "existing"] {
         let folder = TempDir::for_cluster("early-port");
-        let peer = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let peer = TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
         let launch = Launch::new(&our_etcd(), &folder.join("m2"));
-        let address = peer.local_addr().expect("it is bound");
+        let address = peer.local_addr().expect("the socket has no local address");
         let both = format!("--initial-cluster=m1=http://{address},m2={}", launch.peer_url());
         let server = launch.with_flags(&["--name=m2", &both, &format!("--initial-cluster-state={state}")]).spawn();
-        let _unanswered = peer.accept().expect("the member asks its peer");
+        let _unanswered = peer.accept().expect("the member should connect to its peer");
         let mut stream = std::net::TcpStream::connect(("127.0.0.1", server.launch().peer_port)).expect(state);
-        stream.set_read_timeout(Some(TIMEOUT)).expect("the timeout is not zero");
+        stream.set_read_timeout(Some(TIMEOUT)).expect("failed to set the read timeout");
         assert_eq!(std::io::Read::read(&mut stream, &mut [0]).expect(state), 0, "{state}");
     }
 }
 
-/// Longer than etcd waits for all of it.
+/// A response delay that exceeds Go etcd's timeout for probing peers at bootstrap.
 const LATE: Duration = Duration::from_millis(2500);
 
-/// A peer that takes the connection is there: a busy member of another cluster, say. Its answer is waited for.
+/// A bootstrapping member waits for a slow peer that accepted the connection, because it may be a busy member of another cluster.
 #[test]
 fn a_founder_waits_for_a_peer_that_answers_late() {
     let folder = TempDir::for_cluster("late-answer");
@@ -367,7 +366,7 @@ fn a_founder_waits_for_a_peer_that_answers_late() {
     assert!(text.contains("belongs to the running cluster 7."), "{text}");
 }
 
-/// Socket files, by the form that Go understands (`unix://host:port`) and by their path.
+/// Peer URLs can name Unix sockets by path, in addition to Go etcd's `unix://host:port` form.
 #[tokio::test]
 async fn peers_may_meet_at_socket_files() {
     let folder = TempDir::for_cluster("unix");
@@ -393,14 +392,14 @@ async fn peers_may_meet_at_socket_files() {
 
 const KEYS: usize = 50;
 
-/// The founders of a cluster that held [`KEYS`] keys and stopped in good order, the leader last.
+/// Starts three members, writes [`KEYS`] keys and stops them gracefully. Returns their launch configurations, with the leader's last.
 async fn stopped_cluster(folder: &TempDir, binary: &Path) -> Vec<Launch> {
     let launches = plan(binary, folder.path(), 3);
     let mut cluster = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}"));
     for n in 0..KEYS {
         put_soon(&cluster.members[n % 3], &format!("k{n}")).await;
     }
-    let revision = status(&cluster.members[(KEYS - 1) % 3]).await.header.expect("a header").revision;
+    let revision = status(&cluster.members[(KEYS - 1) % 3]).await.header.expect("missing response header").revision;
     for member in &cluster.members {
         wait_for_revision(member, revision).await;
     }
@@ -416,28 +415,28 @@ fn stopped(server: Server) -> Launch {
     launch
 }
 
-/// The place of the member that leads.
+/// Waits for a leader and returns its index in `cluster.members`.
 async fn leader_of(cluster: &Cluster) -> usize {
     let end = Instant::now() + TIMEOUT;
     while Instant::now() < end {
         for (n, member) in cluster.members.iter().enumerate() {
             let status = status(member).await;
-            if status.leader == status.header.expect("a header").member_id {
+            if status.leader == status.header.expect("missing response header").member_id {
                 return n;
             }
         }
     }
-    panic!("nobody leads")
+    panic!("no leader was elected")
 }
 
 async fn status(server: &Server) -> pb::StatusResponse {
     let wire = Wire::connect(&server.client_url()).await;
-    wire.unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await.expect("a status")
+    wire.unary("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await.expect("failed to get the status")
 }
 
 async fn wait_for_revision(server: &Server, revision: i64) {
     let end = Instant::now() + TIMEOUT;
-    while status(server).await.header.expect("a header").revision < revision {
+    while status(server).await.header.expect("missing response header").revision < revision {
         assert!(Instant::now() < end, "revision {revision} is not reached; log:\n{}", server.log());
         tokio::task::yield_now().await;
     }
@@ -446,11 +445,11 @@ async fn wait_for_revision(server: &Server, revision: i64) {
 async fn count(server: &Server) -> i64 {
     let wire = Wire::connect(&server.client_url()).await;
     let request = pb::RangeRequest { count_only: true, ..ask::everything() };
-    let all: pb::RangeResponse = wire.unary(ask::RANGE, &request).await.expect("a count");
+    let all: pb::RangeResponse = wire.unary(ask::RANGE, &request).await.expect("failed to get the count");
     all.count
 }
 
-/// One of several members goes on alone with all keys, keeps its names, and takes others in again.
+/// Checks that a member restarted with `--force-new-cluster` keeps all keys and its identity, and that a new member can join it.
 async fn goes_on_alone(folder: &TempDir, launch: &Launch, binary: &Path) {
     let forced = launch.clone().with_binary(binary).with_flags(&["--force-new-cluster"]);
     let server = forced.try_start().unwrap_or_else(|r| panic!("{r}"));
@@ -460,7 +459,7 @@ async fn goes_on_alone(folder: &TempDir, launch: &Launch, binary: &Path) {
     assert!(!alone[0].is_learner && alone[0].peer_ur_ls == [launch.peer_url()], "{alone:?}");
     put_soon(&server, "alone").await;
     server.stop();
-    // The flag was for once.
+    // `--force-new-cluster` is needed only for the first restart.
     let server = launch.clone().with_binary(binary).try_start().unwrap_or_else(|r| panic!("{r}"));
     assert_eq!(members(&server).await[0].id, alone[0].id);
     assert_eq!(count(&server).await, KEYS as i64 + 1);
@@ -469,13 +468,13 @@ async fn goes_on_alone(folder: &TempDir, launch: &Launch, binary: &Path) {
     assert_eq!(count(&joined).await, KEYS as i64 + 2);
 }
 
-/// A member of ours more.
+/// Adds a new oxetcd member to the cluster of `server` and starts it.
 async fn joins(folder: &TempDir, server: &Server) -> Server {
     let launch = Launch::new(&our_etcd(), &folder.join("more"));
     let wire = Wire::connect(&server.client_url()).await;
     let request = pb::MemberAddRequest { peer_ur_ls: vec![launch.peer_url()], is_learner: false };
     let added: pb::MemberAddResponse =
-        wire.unary("/etcdserverpb.Cluster/MemberAdd", &request).await.expect("a member more");
+        wire.unary("/etcdserverpb.Cluster/MemberAdd", &request).await.expect("failed to add a member");
     let known = added.members.iter().filter(|m| !m.name.is_empty());
     let mut named: Vec<String> = known.map(|m| format!("{}={}", m.name, m.peer_ur_ls[0])).collect();
     named.push(format!("more={}", launch.peer_url()));
@@ -515,7 +514,7 @@ async fn one_of_our_three_goes_on_alone_as_gos() {
     goes_on_alone(&folder, &launches[0], &go).await;
 }
 
-/// Go etcd can't: it ends with `removed all voters`.
+/// `--force-new-cluster` works on a learner. Go etcd fails here with `removed all voters`.
 #[tokio::test]
 async fn a_learner_goes_on_alone() {
     let pair = Pair::new("force-learner");
@@ -525,7 +524,7 @@ async fn a_learner_goes_on_alone() {
     for n in 0..KEYS {
         put_soon(&pair.first, &format!("k{n}")).await;
     }
-    let revision = status(&pair.first).await.header.expect("a header").revision;
+    let revision = status(&pair.first).await.header.expect("missing response header").revision;
     wait_for_revision(&learner, revision).await;
     learner.stop();
     let Pair { _folder: folder, first, .. } = pair;
@@ -533,7 +532,7 @@ async fn a_learner_goes_on_alone() {
     goes_on_alone(&folder, &launch, &our_etcd()).await;
 }
 
-/// Founders that meet in a registry; one that comes too many is turned away.
+/// Initial members find each other through a discovery service. A member beyond the configured cluster size is rejected.
 #[tokio::test]
 async fn founders_meet_in_a_registry() {
     let folder = TempDir::for_cluster("registry");
@@ -556,9 +555,9 @@ async fn founders_meet_in_a_registry() {
         let mut cluster = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}"));
         put_soon(&cluster.members[1], "k").await;
         assert_eq!(members(&cluster.members[2]).await.len(), 3);
-        // The registry lists it still, but it may not vote without knowing what it promised.
+        // The discovery service still lists the member, but it must not start after losing its raft state, because it could vote twice.
         cluster.members.remove(0).kill();
-        std::fs::remove_dir_all(&launches[0].data_dir).expect("it was there");
+        std::fs::remove_dir_all(&launches[0].data_dir).expect("failed to remove the directory");
         let text = error_of(&refusal(&launches[0]));
         assert!(text.contains("has already been bootstrapped"), "{text}");
         let late = founder(4, &our_etcd(), token);
@@ -581,7 +580,7 @@ async fn without_pre_votes_and_haste_a_cluster_elects_leaders_too() {
     let after = status(&cluster.members[0]).await;
     assert!(after.raft_term > before.raft_term && after.leader != before.leader);
     let haste = "fast-forwarding election ticks";
-    assert!(cluster.members.iter().all(|member| !member.log().contains(haste)), "nobody was asked to hasten");
+    assert!(cluster.members.iter().all(|member| !member.log().contains(haste)), "election ticks were fast-forwarded although that is disabled");
 }
 
 #[tokio::test]

@@ -1,5 +1,4 @@
-//! `--discovery-srv` over a name server of the test's own, in a network namespace of its own: port 53 and `resolv.conf` are
-//! nobody else's there. Needs `unshare` and `ip`, and a kernel that lets this user have namespaces.
+//! Tests `--discovery-srv` against a fake DNS server. The test runs in its own network and mount namespaces so that it can bind port 53 and replace `resolv.conf`. Requires `unshare`, `ip` and unprivileged user namespaces.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::ask;
@@ -14,21 +13,21 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::sync::OnceLock;
 
-/// Set where this test runs inside of its namespaces.
+/// Environment variable that is set when the test re-executes itself inside the namespaces.
 const INSIDE: &str = "OXETCD_TEST_INSIDE";
-const TEST: &str = "the_dns_names_the_founders";
-/// Everything is here.
+const TEST: &str = "cluster_bootstraps_through_dns_srv";
+/// The address that all test host names resolve to.
 const HOME: [u8; 4] = [127, 0, 0, 1];
 const SRV: u16 = 33;
 const A: u16 = 1;
 
-/// Where the members serve clients, once they do.
+/// Client ports of the members, set once they are running.
 static CLIENT_PORTS: OnceLock<[u16; 3]> = OnceLock::new();
-/// Of one that shows a certificate for the domain, and one that shows another.
+/// Client ports of two TLS servers. Only the first has a certificate for the discovery domain.
 static SECURE_PORTS: OnceLock<[u16; 2]> = OnceLock::new();
 const HOSTS: [&str; 3] = ["a.x.org", "b.x.org", "c.x.org"];
 
-/// Hosts and ports of a service.
+/// Returns the hosts and ports of the SRV records for `name`.
 fn zone(name: &str) -> Vec<(&'static str, u16)> {
     match name {
         "_etcd-server._tcp.x.org" => vec![("a.x.org", 2380), ("b.x.org", 2381), ("c.x.org", 2382)],
@@ -47,7 +46,7 @@ fn encoded(name: &str) -> Vec<u8> {
     labels.chain([0]).collect()
 }
 
-/// The name that a message asks for, in lower case, and where its question ends.
+/// Returns the lowercase name in a DNS query and the offset at which the question section ends.
 fn question(message: &[u8]) -> (String, usize) {
     let (mut labels, mut at) = (Vec::new(), 12);
     while message[at] != 0 {
@@ -62,7 +61,7 @@ fn answer(message: &[u8]) -> Vec<u8> {
     let (name, end) = question(message);
     let kind = u16::from_be_bytes([message[end - 4], message[end - 3]]);
     let record = |data: Vec<u8>| {
-        let length = u16::try_from(data.len()).expect("short data").to_be_bytes();
+        let length = u16::try_from(data.len()).expect("the length is out of range").to_be_bytes();
         [&encoded(&name), &kind.to_be_bytes()[..], &[0, 1, 0, 0, 0, 1], &length, &data].concat()
     };
     let service =
@@ -80,11 +79,11 @@ fn answer(message: &[u8]) -> Vec<u8> {
 
 fn name_server() {
     let socket =
-        UdpSocket::bind((std::net::Ipv4Addr::from(HOME), 53)).expect("a namespace of our own has the port free");
+        UdpSocket::bind((std::net::Ipv4Addr::from(HOME), 53)).expect("port 53 should be free in a new network namespace");
     std::thread::spawn(move || {
         let mut buffer = [0; 512];
         while let Ok((length, from)) = socket.recv_from(&mut buffer) {
-            socket.send_to(&answer(&buffer[..length]), from).expect("loopback takes answers");
+            socket.send_to(&answer(&buffer[..length]), from).expect("failed to send the DNS response");
         }
     });
 }
@@ -93,7 +92,7 @@ fn output(command: &mut Command) -> Option<Output> {
     command.output().ok()
 }
 
-/// A command in new namespaces, this user being their root.
+/// Returns a command that runs `program` as root in new user, mount and network namespaces.
 fn apart(program: &Path) -> Command {
     let mut command = Command::new("unshare");
     command.args(["--map-root-user", "--mount", "--net"]).arg(program);
@@ -107,21 +106,21 @@ fn the_dns_names_the_founders() {
     }
     let may = output(apart(Path::new("ip")).args(["link", "set", "lo", "up"])).is_some_and(|o| o.status.success());
     if !may {
-        return oxetcd_tests::skipped!("no namespaces for this user");
+        return oxetcd_tests::skipped!("this user cannot create namespaces");
     }
     let test = std::env::current_exe().expect("a running test has a path");
     let mut command = apart(&test);
     command.args(["--exact", TEST, "--nocapture"]).env(INSIDE, "1").env("OXETCD_BIN", our_etcd());
-    // Nothing is built in there.
+    // Build the binaries now, so that no build runs inside the namespaces.
     command.env("OXETCD_PROGRAMS", built(&["etcdctl"]));
-    let run = output(&mut command).expect("unshare ran a moment ago");
+    let run = output(&mut command).expect("failed to run unshare");
     assert!(run.status.success(), "{}\n{}", text(&run.stdout), text(&run.stderr));
 }
 
 fn inside() {
     let folder = TempDir::for_cluster("dns");
     let resolv = folder.join("resolv.conf");
-    std::fs::write(&resolv, "nameserver 127.0.0.1\n").expect("a writable folder");
+    std::fs::write(&resolv, "nameserver 127.0.0.1\n").expect("failed to write the file");
     let steps = [
         Command::new("ip").args(["link", "set", "lo", "up"]).status(),
         Command::new("mount").arg("--bind").arg(&resolv).arg("/etc/resolv.conf").status(),
@@ -134,17 +133,17 @@ fn inside() {
     let binaries = [our_etcd(), second, our_etcd()];
     let launches = [0, 1, 2].map(|n| member(&folder, n, &binaries[n], &[]));
     let cluster = Cluster::start(&launches).unwrap_or_else(|r| panic!("{r}"));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("failed to build the tokio runtime");
     runtime.block_on(agree(&cluster));
     runtime.block_on(proxies_find(&cluster));
     proxies_want_certificates(&folder);
     etcdctl_finds(&cluster);
 }
 
-/// The command line learns from them, too.
+/// Checks that etcdctl discovers endpoints from SRV records.
 fn etcdctl_finds(cluster: &Cluster) {
     let says = |line: &str| {
-        let said = output(Command::new(built(&["etcdctl"]).join("etcdctl")).args(line.split(' '))).expect("it runs");
+        let said = output(Command::new(built(&["etcdctl"]).join("etcdctl")).args(line.split(' '))).expect("failed to run the command");
         (said.status.code(), text(&said.stdout), text(&said.stderr))
     };
     let (code, out, err) = says("-d x.org put by dns");
@@ -152,7 +151,7 @@ fn etcdctl_finds(cluster: &Cluster) {
     let second = format!("http://b.x.org:{}", cluster.members[1].launch().client_port);
     let (code, out, err) = says("--discovery-srv=x.org --discovery-srv-name=second endpoint health");
     assert!(code == Some(0) && out.starts_with(&format!("{second} is healthy")), "{out}{err}");
-    // Endpoints without TLS can't prove that they are the domain's; what the flag names is left then.
+    // Discovered endpoints without TLS cannot be verified against the domain, so etcdctl ignores them and uses `--endpoints`.
     let (code, _, err) =
         says("-d x.org --insecure-discovery=false --endpoints=127.0.0.1:1 --command-timeout=1s get by");
     assert!(code == Some(1) && err.contains(&format!("ignoring discovered insecure endpoint \"{second}\"")), "{err}");
@@ -160,10 +159,10 @@ fn etcdctl_finds(cluster: &Cluster) {
     assert!(code == Some(1) && err.contains("lookup _etcd-client._tcp.y.org"), "{err}");
 }
 
-/// Proxies learn from the same names where the members serve clients.
+/// Checks that the gRPC proxy and the gateway discover client endpoints from SRV records.
 async fn proxies_find(cluster: &Cluster) {
     let port = |n: usize| cluster.members[n].launch().client_port;
-    CLIENT_PORTS.set([0, 1, 2].map(port)).expect("nobody has set them");
+    CLIENT_PORTS.set([0, 1, 2].map(port)).expect("the ports should be set only once");
     let second = ["--discovery-srv=x.org", "--insecure-discovery", "--discovery-srv-name=second"];
     let proxy = Proxy::start(&our_etcd(), "grpc-proxy", &second, "started gRPC proxy");
     assert!(proxy.log().contains("b.x.org") && !proxy.log().contains("a.x.org"), "{}", proxy.log());
@@ -171,8 +170,8 @@ async fn proxies_find(cluster: &Cluster) {
     for (kind, ready) in [("grpc-proxy", "started gRPC proxy"), ("gateway", "ready to proxy client requests")] {
         let proxy = Proxy::start(&our_etcd(), kind, &flags, ready);
         let wire = Wire::steady(&proxy.url());
-        let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("through", kind)).await.expect("a put");
-        let found: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get("through")).await.expect("a read");
+        let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("through", kind)).await.expect("put failed");
+        let found: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get("through")).await.expect("range request failed");
         assert_eq!(found.kvs[0].value, kind.as_bytes());
         for n in 0..3 {
             let endpoint = format!("{}.x.org:{}", ["a", "b", "c"][n], port(n));
@@ -181,7 +180,7 @@ async fn proxies_find(cluster: &Cluster) {
     }
 }
 
-/// Unless they are told otherwise, proxies take only who shows a certificate for the domain, of an authority that they know.
+/// Checks that, by default, proxies use only discovered endpoints with a certificate for the domain from a trusted CA.
 fn proxies_want_certificates(folder: &TempDir) {
     let ca = Authority::new(folder.path(), "ca");
     let members = [("right", "x.org"), ("wrong", "y.org")].map(|(name, domain)| {
@@ -190,18 +189,18 @@ fn proxies_want_certificates(folder: &TempDir) {
         launch.with_flags(&[pair[0].as_str(), pair[1].as_str()]).start()
     });
     let ports = [0, 1].map(|n: usize| members[n].launch().client_port);
-    SECURE_PORTS.set(ports).expect("nobody has set them");
+    SECURE_PORTS.set(ports).expect("the ports should be set only once");
     let ca = format!("--trusted-ca-file={}", ca.file());
     let flags = ["--discovery-srv=x.org", "--discovery-srv-name=secure", &ca];
     let log = Proxy::start(&our_etcd(), "gateway", &flags, "ready to proxy client requests").log();
     let line = log.lines().find(|line| line.contains("failed to validate discovered endpoints"));
-    let line = line.unwrap_or_else(|| panic!("nothing was refused: {log}"));
+    let line = line.unwrap_or_else(|| panic!("no endpoint was rejected: {log}"));
     let [right, wrong] = [format!("https://a.x.org:{}", ports[0]), format!("https://b.x.org:{}", ports[1])];
     let taken = format!("\"endpoints\":[\"{right}\"]");
-    assert!(line.contains(&taken) && line.contains(&wrong), "{right} alone is to be taken: {line}");
+    assert!(line.contains(&taken) && line.contains(&wrong), "only {right} should be accepted: {line}");
 }
 
-/// One of a, b and c, on the port that the zone has for it.
+/// Returns the launch configuration of member `n` (a, b or c), using the peer port from its SRV record.
 fn member(folder: &TempDir, n: usize, binary: &Path, more: &[&str]) -> Launch {
     let name = ["a", "b", "c"][n];
     let mut launch = Launch::new(binary, &folder.join(name));
@@ -219,23 +218,23 @@ fn refusals(folder: &TempDir) {
     ] {
         let n = if flag == "--name=d" { 1 } else { 0 };
         let mut more = vec![flag];
-        // b's address is not the one that this service has.
+        // The SRV records of the `alone` service do not include member b's address.
         more.extend((n == 1).then_some("--discovery-srv-name=alone"));
         match member(folder, n, &our_etcd(), &more).try_start() {
             Err(refusal) => assert!(refusal.log.contains(words), "{flag}: no {words:?} in {refusal}"),
-            Ok(server) => panic!("{flag}: it started; log:\n{}", server.log()),
+            Ok(server) => panic!("{flag}: the server started unexpectedly; log:\n{}", server.log()),
         }
     }
 }
 
 async fn agree(cluster: &Cluster) {
     let wire = Wire::steady(&cluster.members[1].client_url());
-    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", "v")).await.expect("a put");
+    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", "v")).await.expect("put failed");
     let wire = Wire::steady(&cluster.members[2].client_url());
     let list: pb::MemberListResponse = wire
         .unary("/etcdserverpb.Cluster/MemberList", &pb::MemberListRequest { linearizable: true })
         .await
-        .expect("a list of members");
+        .expect("failed to list members");
     let mut urls: Vec<&str> = list.members.iter().flat_map(|m| &m.peer_ur_ls).map(String::as_str).collect();
     urls.sort_unstable();
     assert_eq!(urls, ["http://a.x.org:2380", "http://b.x.org:2381", "http://c.x.org:2382"]);

@@ -1,5 +1,6 @@
-//! A follower comes back far behind while others write. How long they wait before and meanwhile is printed; by hand with
-//! `OXETCD_CATCH_UP=262144` (keys of 4 KiB, so 1 GiB), and `OXETCD_BIN` for Go's beside it.
+//! Tests a lagging follower catching up under write load, and prints put latencies before and during the catch-up.
+//!
+//! For a larger manual run, set `OXETCD_CATCH_UP=262144` (the number of 4 KiB values, 1 GiB in total). Set `OXETCD_BIN` to measure Go etcd instead.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::cluster::Seats;
@@ -15,13 +16,13 @@ use tokio::sync::oneshot;
 use tonic::Status;
 
 const WRITERS: u64 = 64;
-/// Clients that put beside the follower's return, each every so often.
+/// Number of clients that send periodic puts while the follower catches up.
 const OTHERS: usize = 8;
 const PACE: Duration = Duration::from_millis(2);
-/// Undisturbed ones, for comparison.
+/// How long to measure baseline put latency before stopping the follower.
 const BEFORE: Duration = Duration::from_secs(2);
 
-/// Puts keys of 4 KiB through a member, by many clients; answers the last revision.
+/// Writes `keys` values of 4 KiB to a member from concurrent clients. Returns the last revision.
 async fn fill(seats: &Seats, through: usize, name: &str, keys: u64) -> i64 {
     let value = "v".repeat(4096);
     let writers = (0..WRITERS).map(|writer| {
@@ -35,12 +36,12 @@ async fn fill(seats: &Seats, through: usize, name: &str, keys: u64) -> i64 {
         })
     });
     for writer in writers.collect::<Vec<_>>() {
-        writer.await.expect("each put is taken");
+        writer.await.expect("put failed");
     }
     seats.put_soon(through, name).await
 }
 
-/// Puts until it is over; answers how long each took.
+/// Sends periodic puts until `stop` is set. Returns their latencies.
 async fn puts(wire: Wire, is_over: Arc<AtomicBool>) -> Vec<Duration> {
     let mut took = Vec::new();
     let mut due = tokio::time::interval(PACE);
@@ -48,13 +49,13 @@ async fn puts(wire: Wire, is_over: Arc<AtomicBool>) -> Vec<Duration> {
         due.tick().await;
         let began = Instant::now();
         let done: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put("beside", "v")).await;
-        done.expect("a majority is there");
+        done.expect("put should succeed with a quorum");
         took.push(began.elapsed());
     }
     took
 }
 
-/// Several clients put until `end`; answers how many puts there were, what one in a hundred took longer than, and the longest.
+/// Sends puts on every connection until `end` completes. Returns the put count, p99 latency and maximum latency.
 async fn waits(wires: Vec<Wire>, end: impl Future<Output = ()>) -> (usize, Duration, Duration) {
     let is_over = Arc::new(AtomicBool::new(false));
     let clients: Vec<_> = wires.into_iter().map(|wire| tokio::spawn(puts(wire, is_over.clone()))).collect();
@@ -62,13 +63,13 @@ async fn waits(wires: Vec<Wire>, end: impl Future<Output = ()>) -> (usize, Durat
     is_over.store(true, Ordering::Relaxed);
     let mut took = Vec::new();
     for client in clients {
-        took.extend(client.await.expect("each put is taken"));
+        took.extend(client.await.expect("put failed"));
     }
     took.sort_unstable();
     (took.len(), took[took.len() * 99 / 100], took[took.len() - 1])
 }
 
-/// A cluster with this many keys; a follower misses some more and comes back. Answers how many databases it received.
+/// Writes `keys` keys, stops a follower, writes `missed` more and restarts it. Returns the number of database snapshots that the follower received.
 async fn comes_back(flags: &[&str], keys: u64, missed: u64) -> f64 {
     let folder = TempDir::new("catch-up");
     let flags = [&["--quota-backend-bytes=8589934592"], flags].concat();
@@ -81,17 +82,17 @@ async fn comes_back(flags: &[&str], keys: u64, missed: u64) -> f64 {
     seats.stop(follower);
     let revision = fill(&seats, leader, "missed", missed).await;
     let (began, (there, end)) = (Instant::now(), oneshot::channel::<()>());
-    let others = tokio::spawn(waits(others, async { end.await.expect("it is told") }));
-    // It does not serve before it has caught up.
+    let others = tokio::spawn(waits(others, async { end.await.expect("the stop signal was dropped") }));
+    // The follower does not serve clients until it has caught up.
     seats.start(follower);
     seats.reaches(follower, revision).await;
-    there.send(()).expect("others go on until then");
-    let meanwhile = others.await.expect("others are served");
-    println!("{keys} keys, {missed} missed: there after {:.1?}; puts, their p99 and longest wait", began.elapsed());
-    println!("{before:.1?} before, {meanwhile:.1?} meanwhile");
+    there.send(()).expect("the background clients exited early");
+    let meanwhile = others.await.expect("a background client failed");
+    println!("{keys} keys, {missed} missed: caught up after {:.1?}; (put count, p99 latency, max latency):", began.elapsed());
+    println!("{before:.1?} before catch-up, {meanwhile:.1?} during catch-up");
     seats.agree().await;
     let backend = seats.server(follower).launch().data_dir.join("member/snap/db");
-    assert_eq!(std::fs::metadata(backend).expect("the backend exists").mode() & 0o777, 0o600);
+    assert_eq!(std::fs::metadata(backend).expect("failed to stat the file").mode() & 0o777, 0o600);
     let page = web::send(&seats.server(follower).client_address(), "GET", "/metrics", &[], "").body;
     let received = page.lines().filter(|line| line.starts_with("etcd_network_snapshot_receive_success{"));
     received.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
@@ -101,12 +102,12 @@ async fn comes_back(flags: &[&str], keys: u64, missed: u64) -> f64 {
 async fn a_follower_far_behind_gets_the_database_under_load() {
     let keys = count("OXETCD_CATCH_UP", 3_000);
     let received = comes_back(&["--snapshot-count=100", "--snapshot-catchup-entries=100"], keys, keys / 8).await;
-    assert!(received >= 1.0, "the log alone was enough");
+    assert!(received >= 1.0, "the follower did not receive a database snapshot");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_follower_less_far_behind_gets_the_log_under_load() {
     let missed = count("OXETCD_CATCH_UP", 3_000) / 8;
     let received = comes_back(&["--snapshot-catchup-entries=1000000"], 0, missed).await;
-    assert!(received < 1.0, "it got the database");
+    assert!(received < 1.0, "the follower unexpectedly received a database snapshot");
 }

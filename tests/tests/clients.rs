@@ -1,5 +1,4 @@
-//! Go's etcdctl 3.7.5 against our server: the commands of the data plane, as people type them.
-//! Needs `OXETCD_REFERENCE`.
+//! Runs common commands of Go etcdctl 3.7.5 against the oxetcd server. Requires `OXETCD_REFERENCE`.
 
 use oxetcd_tests::places::{Reference, our_etcd};
 use oxetcd_tests::process::{Launch, Server, run, run_with_input, stdout_of, text};
@@ -59,7 +58,7 @@ fn the_data_plane_of_etcdctl() {
     let old = run(&mut ctl.command("get foo --rev=2"));
     assert!(!old.status.success() && text(&old.stderr).contains("required revision has been compacted"), "{old:?}");
     let granted = ctl.mentions("lease grant 1000", &[" granted with TTL(1000s)"]);
-    let lease = granted.split(' ').nth(1).expect("lease ID granted …").to_owned();
+    let lease = granted.split(' ').nth(1).expect("no lease ID in the output").to_owned();
     ctl.says(&format!("put --lease={lease} leased x"), "OK\n");
     ctl.mentions(&format!("lease timetolive {lease} --keys"), &["granted with TTL(1000s)", "attached keys([leased])"]);
     ctl.mentions(&format!("lease keep-alive --once {lease}"), &["keepalived with TTL(1000)"]);
@@ -126,10 +125,10 @@ fn a_unix_socket_serves_like_a_port() {
     ctl.says("put a b", "OK\n");
     ctl.says("get a", "a\nb\n");
     server.kill();
-    // What a killed server leaves of its socket does not keep the next one from starting.
+    // A stale socket file left by a killed server must not prevent a restart.
     assert!(socket.exists());
     let server = launch.try_start().unwrap_or_else(|e| panic!("{e}"));
     ctl.says("get a", "a\nb\n");
     server.stop();
-    assert!(!socket.exists(), "an orderly stop takes the socket away");
+    assert!(!socket.exists(), "a graceful shutdown should remove the socket file");
 }

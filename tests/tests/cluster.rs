@@ -1,4 +1,4 @@
-//! Clusters of real processes: ours alone, and ours beside Go's.
+//! Tests multi-process clusters, both oxetcd-only and mixed with Go etcd members.
 
 use api::pb::{etcdserverpb as pb, raftpb};
 use oxetcd_tests::ask;
@@ -30,10 +30,10 @@ async fn outlives_its_leader(binaries: &[PathBuf]) {
         seats.start(leader);
         seats.agree_at(revision).await;
     }
-    // Seats 0 and 1 are of different kinds where there are two.
+    // In a mixed cluster, one of members 0 and 1 runs oxetcd and the other runs Go etcd.
     for leader in [0, 1] {
         seats.let_lead(leader).await;
-        // A leader drops changes of membership until it has applied what it was elected with.
+        // A new leader drops membership changes until it has applied the entries from before its election.
         seats.put_soon(leader, "settled").await;
         for through in [0, 1] {
             seats.change_members(through).await;
@@ -99,7 +99,7 @@ async fn members_move_and_learners_are_promoted_beside_go_3_5() {
     move_and_promote("3.5").await;
 }
 
-/// What members of one kind ask a leader of the other, or propose to it: new addresses, and that a learner gets a vote.
+/// Updates peer URLs and promotes a learner, first through a Go etcd follower with an oxetcd leader, then the other way around.
 async fn move_and_promote(version: &str) {
     let Some(go) = go_etcd(version) else { return };
     let folder = TempDir::for_cluster("promote");
@@ -120,23 +120,22 @@ async fn move_and_promote(version: &str) {
     }
 }
 
-/// Conversations with one member after the other, which leave all of them with the same.
+/// Sends random requests to each member in turn and checks that all members end up with the same data.
 async fn agrees_after_generated_requests(binaries: &[PathBuf], oldest: &str) {
     let folder = TempDir::for_cluster("generated");
     let seats = Seats::found(binaries, folder.path(), &[]);
-    // Before all generated keys, so that none of them deletes it: without any key a HashKV depends on how far a compaction
-    // has come.
+    // This key sorts before all generated keys, so no random request deletes it. With an empty keyspace, HashKV would depend on the progress of compaction.
     let first = seats.put_soon(0, "0").await;
     for seed in 0..count("OXETCD_SEEDS", 1) {
         for n in seats.running() {
             let mut side = Side::open(seats.server(n)).await;
             side.wire = seats.steady(n);
             random::talk(&mut side, seed << 8 | n as u64, 150, oldest).await;
-            println!("seed {seed}, member {n}: {} answers", side.into_entries().len());
+            println!("seed {seed}, member {n}: {} responses", side.into_entries().len());
             seats.agree().await;
         }
     }
-    // HashKV does not cover which keys hang on a lease, but does what goes with it.
+    // HashKV does not cover the lessor's key attachments. Revoke the leases so that any difference shows up as deleted keys.
     for id in 1..=random::LEASES {
         let revoke = pb::LeaseRevokeRequest { id };
         let _: Result<pb::LeaseRevokeResponse, _> = seats.steady(0).unary(ask::REVOKE, &revoke).await;
@@ -178,18 +177,17 @@ async fn a_member_joins_a_running_cluster_and_is_removed_again() {
     seats.put_soon(0, "alone again").await;
     let wire = seats.steady(0);
     let request = pb::MemberListRequest { linearizable: true };
-    let list: pb::MemberListResponse = wire.unary(ask::MEMBER_LIST, &request).await.expect("a list");
+    let list: pb::MemberListResponse = wire.unary(ask::MEMBER_LIST, &request).await.expect("list request failed");
     assert_eq!(list.members.len(), 1);
 }
 
-/// Go's members take peer URLs that are none. What our log advises then helps the members that run, too: they talk to the one
-/// that was added.
+/// Go etcd accepts invalid peer URLs in MemberAdd. After the URL is corrected as oxetcd's log advises, running members must connect to the new member without a restart.
 #[tokio::test]
 async fn a_member_whose_url_was_mistyped_joins_when_it_is_mended() {
     let Some(go) = go_etcd("3.7") else { return };
     let folder = TempDir::for_cluster("slip");
     let mut seats = Seats::found(&[our_etcd(), go], folder.path(), &["--snapshot-count=20"]);
-    // More than any leader keeps: the new one needs the database, which takes a connection from the leader.
+    // Write more entries than the leader retains. The new member then needs a database snapshot, which requires the leader to dial it.
     for n in 0..300 {
         seats.put_soon(0, &format!("k{n}")).await;
     }
@@ -199,8 +197,7 @@ async fn a_member_whose_url_was_mistyped_joins_when_it_is_mended() {
     seats.reaches(late, revision).await;
 }
 
-/// Members that were added and never started count in the quorum: more of them, or one of the others less, and nobody could
-/// write any more.
+/// Members that were added but never started count toward the quorum size. Adding another, or removing a running member, is rejected if it would lose the quorum.
 #[tokio::test]
 async fn members_that_never_started_keep_a_cluster_from_losing_its_quorum() {
     for binary in [Some(our_etcd()), go_etcd("3.7")].into_iter().flatten() {
@@ -214,13 +211,13 @@ async fn members_that_never_started_keep_a_cluster_from_losing_its_quorum() {
         let added: Result<pb::MemberAddResponse, _> = wire.unary(ask::MEMBER_ADD, &add).await;
         let remove = pb::MemberRemoveRequest { id: seats.id(1).await };
         let removed: Result<pb::MemberRemoveResponse, _> = wire.unary(ask::MEMBER_REMOVE, &remove).await;
-        for refusal in [added.expect_err("a sixth"), removed.expect_err("one of three that run")] {
+        for refusal in [added.expect_err("adding a sixth member should fail"), removed.expect_err("removing a running member should fail")] {
             assert_eq!(refusal.message(), "etcdserver: re-configuration failed due to not enough started members");
         }
     }
 }
 
-/// What a sender of Go's puts on the pipeline, as bytes.
+/// Encodes a raft message as the HTTP request that Go etcd's rafthttp pipeline sends.
 fn pipeline(cluster: u64, host: &str, message: &raftpb::Message) -> Vec<u8> {
     let body = message.encode_to_vec();
     let from = message.from.unwrap_or_default();
@@ -240,7 +237,7 @@ fn pipeline(cluster: u64, host: &str, message: &raftpb::Message) -> Vec<u8> {
     request
 }
 
-/// A snapshot far ahead of the log, as the leader of a term would send it, but without its database.
+/// Builds a `MsgSnap` whose index is far ahead of the raft log, with no accompanying database snapshot.
 fn snapshot(from: u64, to: u64, term: u64, voters: &[u64]) -> raftpb::Message {
     let conf_state = raftpb::ConfState { voters: voters.to_vec(), ..Default::default() };
     let metadata = raftpb::SnapshotMetadata { conf_state: Some(conf_state), index: Some(1_000_000), term: Some(term) };
@@ -263,21 +260,21 @@ async fn a_snapshot_without_its_database_harms_nobody() {
     for n in 0..3 {
         ids.push(seats.id(n).await);
     }
-    // First as the leader says it to a follower; then of a later term, which takes the leader's place.
+    // First send it to a follower in the leader's name. Then send it to the leader with a higher term, as a new leader would.
     for later in [0, 1] {
         let leader = seats.leader().await;
         let target = if later == 0 { (leader + 1) % 3 } else { leader };
-        let status = seats.status(leader).await.expect("it leads");
+        let status = seats.status(leader).await.expect("failed to get the status");
         let from = ids[if target == leader { (leader + 1) % 3 } else { leader }];
         let message = snapshot(from, ids[target], status.raft_term + later, &ids);
         let address = seats.launch(target).peer_url().replace("http://", "");
-        let cluster = status.header.expect("answers have headers").cluster_id;
+        let cluster = status.header.expect("missing response header").cluster_id;
         let (head, body) = exchange_bytes(&address, &pipeline(cluster, &address, &message));
         assert!(head.starts_with("HTTP/1.1 "), "{head} {body}");
-        let told = seats.server(target).wait_for_log("snapshot without its database", PATIENCE);
+        let told = seats.server(target).wait_for_log("its database file is missing", PATIENCE);
         assert!(told, "{head} {body}\n{}", seats.logs());
         seats.agree().await;
-        // It stored nothing of it either.
+        // Restart the member to check that it did not persist the raft snapshot.
         seats.kill(target);
         seats.start(target);
         seats.agree().await;
@@ -289,7 +286,7 @@ async fn a_garbage_proposal_is_dropped() {
     let folder = TempDir::for_cluster("msgprop");
     let mut seats = Seats::found(&[our_etcd(), our_etcd()], folder.path(), &[]);
     let leader = seats.leader().await;
-    let header = seats.status(leader).await.expect("the leader's status").header.expect("a header");
+    let header = seats.status(leader).await.expect("failed to get the status").header.expect("missing response header");
     let message = raftpb::Message {
         r#type: Some(raftpb::MessageType::MsgProp as i32),
         from: Some(seats.id(1 - leader).await),
@@ -304,7 +301,7 @@ async fn a_garbage_proposal_is_dropped() {
     seats.agree().await;
 }
 
-/// Who asks a member while it comes up hears nothing of the past: neither that nobody needs a password yet, nor old values.
+/// A restarting member serves no requests until it has caught up, so that clients see neither stale values nor stale auth state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_was_away_answers_when_it_has_caught_up() {
     let folder = TempDir::for_cluster("away");
@@ -325,9 +322,9 @@ async fn a_member_that_was_away_answers_when_it_has_caught_up() {
                 break (range, status);
             }
         };
-        assert_eq!(status.header.expect("a header").revision, revision, "round {round}");
+        assert_eq!(status.header.expect("missing response header").revision, revision, "round {round}");
         assert_eq!(first.kvs[0].mod_revision, revision, "round {round}");
-        coming.await.expect("no panic").expect("it starts").stop();
+        coming.await.expect("the task panicked").expect("the server failed to start").stop();
         seats.start(2);
     }
 }

@@ -1,5 +1,4 @@
-//! Settings: every one is in `--help`, has Go etcd's default and texts, and an effect that a test sees. What each test
-//! below sees stands in `testdata/configuration/settings.txt`, a row a setting.
+//! Checks that every setting appears in `--help`, has Go etcd's default and error messages, and has a tested effect. `testdata/configuration/settings.txt` maps each setting to its tests.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::certs::{Authority, Wish};
@@ -19,7 +18,7 @@ const SETTINGS: &str = include_str!("../testdata/configuration/settings.txt");
 const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// One row: `flag | default | key of the file | tests that see its effect`.
+/// A row of `settings.txt`: `flag | default | config file key | tests that cover the setting`.
 struct Row {
     flag: &'static str,
     default: &'static str,
@@ -28,7 +27,7 @@ struct Row {
 }
 
 fn rows(kind: &str) -> Vec<Row> {
-    let section = SETTINGS.split("\n## ").find(|section| section.starts_with(kind)).expect("a heading");
+    let section = SETTINGS.split("\n## ").find(|section| section.starts_with(kind)).expect("the section is missing from the document");
     let lines = section.lines().filter(|line| line.contains(" | ") && !line.starts_with('#'));
     let row = |line: &'static str| {
         let columns: Vec<&str> = line.split(" | ").map(str::trim).collect();
@@ -38,7 +37,7 @@ fn rows(kind: &str) -> Vec<Row> {
     lines.map(row).collect()
 }
 
-/// Flags and defaults as `--help` has them: `  --name 'default'`, or `  --name` of a switch that is off.
+/// Parses flags and their defaults from `--help`. A line is either `--name 'default'`, or just `--name` for a boolean that defaults to false.
 fn helped(program: &Path) -> BTreeMap<String, String> {
     let output = run(Command::new(program).arg("--help"));
     assert!(output.status.success(), "{output:?}");
@@ -61,7 +60,7 @@ fn every_setting_has_a_row_and_every_row_is_in_the_help() {
         .collect();
     assert_eq!(helped(&our_etcd()), flags);
     let keys: BTreeSet<&str> = rows.iter().map(|row| row.key).filter(|key| *key != "-").collect();
-    assert_eq!(keys.len(), rows.iter().filter(|row| row.key != "-").count(), "a key stands for one setting");
+    assert_eq!(keys.len(), rows.iter().filter(|row| row.key != "-").count(), "two settings have the same config file key");
     let help = text(&run(Command::new(our_etcd()).arg("--help")).stdout);
     for gate in self::rows("gates") {
         let line = format!("    {}=true|false ({} - default={})", gate.flag, gate.key, gate.default);
@@ -75,7 +74,7 @@ fn every_effect_is_seen_by_a_test_that_exists() {
     for row in rows("settings").into_iter().chain(rows("gates")) {
         let name = if row.flag == "-" { row.key } else { row.flag };
         for seen in row.seen {
-            // Said in words: why there is nothing to be seen, or what is missing.
+            // These entries explain why a setting has no observable effect or no test.
             if seen.starts_with("nothing:") || seen.starts_with("gap:") {
                 assert!(seen.len() > 20, "{name}: {seen}");
                 continue;
@@ -84,15 +83,14 @@ fn every_effect_is_seen_by_a_test_that_exists() {
             let source = fs::read_to_string(root.join(file)).unwrap_or_else(|e| panic!("{name}: {file}: {e}"));
             let by_hand = source.split("fn ").any(|rest| rest.starts_with(&format!("{test}(")));
             let tested = source.contains("#[test]") || source.contains("#[tokio::test");
-            // A conversation that is held with both servers.
+            // Differential tests are declared in a macro as `name => script`.
             let there = (by_hand && tested) || source.contains(&format!(" {test} => "));
             assert!(there, "{name}: {file} has no test {test}");
         }
     }
 }
 
-/// Defaults of which Go's help shows what they come to, or a constant's name, or nothing (read as a switch that is off): what it
-/// shows, and what they are.
+/// Flags whose default is displayed differently, as (flag, Go etcd's text, oxetcd's text). Go etcd's help shows a derived value, a constant's name, or nothing (parsed as `false`).
 const SHOWN_OTHERWISE: [(&str, &str, &str); 13] = [
     ("data-dir", "${name}.etcd", ""),
     ("backend-bbolt-freelist-type", "map", ""),
@@ -112,7 +110,7 @@ const SHOWN_OTHERWISE: [(&str, &str, &str); 13] = [
 #[test]
 fn gos_help_names_no_other_flags() {
     let Some(reference) = Reference::find() else { return };
-    // Its help names what it no longer takes, and lacks what only its own help on its own help would tell.
+    // Go etcd's help still lists these flags, although it no longer accepts them.
     let gone = ["discovery", "discovery-proxy"];
     let go = helped(&reference.program("3.7", "etcd"));
     let ours = helped(&our_etcd());
@@ -127,11 +125,11 @@ fn gos_help_names_no_other_flags() {
     assert!(lacking.is_empty(), "Go's help lacks {lacking:?}");
 }
 
-/// How a start ended: its code, and what a script would look for in what it said.
+/// Runs a server that is expected to fail at startup. Returns its exit code and error message.
 fn refusal(program: &Path, args: &[&str], env: &[(&str, &str)], folder: &Path) -> (Option<i32>, String) {
     let mut command = Command::new(program);
     command.current_dir(folder).args(args);
-    // `run` takes away what the caller's environment has, so it must be told by a shell.
+    // Set the environment variables through a shell, because `run` removes them from the command.
     let mut script = String::new();
     for (name, value) in env {
         script += &format!("{name}='{value}'; export {name}; ");
@@ -159,7 +157,7 @@ fn refusal(program: &Path, args: &[&str], env: &[(&str, &str)], folder: &Path) -
     )
 }
 
-/// Go etcd's texts and codes, to the letter: they are asked of Go where it is there.
+/// Configuration errors have exactly Go etcd's messages and exit codes. The expected values are also checked against Go etcd if it is available.
 #[test]
 fn refusals_have_gos_texts_and_codes() {
     let folder = TempDir::new("refusals");
@@ -339,7 +337,7 @@ fn refusals_have_gos_texts_and_codes() {
         let mut expect = |what: &str, told: (Option<i32>, String), code: i32, words: &str| {
             if told != (Some(code), words.to_owned()) {
                 wrong.push(format!(
-                    "{} {what}\n  says     {told:?}\n  expected {:?}",
+                    "{} {what}\n  actual   {told:?}\n  expected {:?}",
                     program.display(),
                     (code, words)
                 ));
@@ -354,17 +352,17 @@ fn refusals_have_gos_texts_and_codes() {
             expect(name, refusal(program, &args, &[(name, value)], folder.path()), 1, words);
         }
         for (yaml, words) in files {
-            fs::write(folder.join("etcd.yaml"), yaml).expect("a writable folder");
+            fs::write(folder.join("etcd.yaml"), yaml).expect("failed to write the file");
             expect(yaml, refusal(program, &["--config-file=etcd.yaml"], &[], folder.path()), 1, words);
         }
-        fs::write(folder.join("etcd.yaml"), "name: [").expect("a writable folder");
+        fs::write(folder.join("etcd.yaml"), "name: [").expect("failed to write the file");
         let (code, told) = refusal(program, &["--config-file=etcd.yaml"], &[], folder.path());
         assert!(code == Some(1) && told.starts_with(verify), "{}: {told}", program.display());
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Others than the administrator read logs and figures.
+/// Secrets must be redacted from logs and debug endpoints, because non-administrators can read those.
 #[test]
 fn secrets_among_flags_and_variables_are_shown_nowhere() {
     let folder = TempDir::new("secrets");
@@ -391,13 +389,13 @@ fn grpc_and_http_are_served_at_different_addresses_or_at_one() {
         let launch = Launch::new(&program, &folder.join("data"));
         let url = launch.client_url();
         let refusal = launch.with_flags(&[&format!("--listen-client-http-urls={url}")]).try_start();
-        let refusal = refusal.expect_err("it must not start");
+        let refusal = refusal.expect_err("the server should fail to start");
         let text = "cannot bind both --listen-client-urls and --listen-client-http-urls on the same url";
         assert!(refusal.code == Some(1) && refusal.log.contains(&format!("{text} {url}")), "{refusal}");
     }
 }
 
-/// The file alone decides, but for what it can't hold; what it does not know is passed over; variables give way to none.
+/// With a config file, flags and environment variables for its settings are ignored. Unknown keys in the file are ignored too.
 #[test]
 fn a_file_excludes_flags_and_variables_as_in_go() {
     let folder = TempDir::new("precedence");
@@ -413,7 +411,7 @@ fn a_file_excludes_flags_and_variables_as_in_go() {
              snapshot-count: 77\nsnapshot-count: 78\nno-such-key: 1\n",
             launch.data_dir.display()
         );
-        fs::write(&yaml, settings).expect("a writable folder");
+        fs::write(&yaml, settings).expect("failed to write the file");
         launch.bare = true;
         launch.env.insert("ETCD_CONFIG_FILE".into(), yaml.display().to_string());
         launch.env.insert("ETCD_SNAPSHOT_COUNT".into(), "79".into());
@@ -451,10 +449,10 @@ fn client_cert_auth_at_the_top_level_of_a_file_is_enforced() {
         pair.key.display(),
         ca.file()
     );
-    fs::write(folder.join("etcd.yaml"), settings).expect("a writable folder");
+    fs::write(folder.join("etcd.yaml"), settings).expect("failed to write the file");
     launch.bare = true;
     let launch = launch.with_flags(&[&format!("--config-file={}", folder.join("etcd.yaml").display())]);
-    let server = launch.try_start().expect("the file is valid");
+    let server = launch.try_start().expect("the server failed to start");
     let get = |flags: &[String]| {
         let mut command = Command::new(our_etcd().with_file_name("etcdctl"));
         command.args([format!("--endpoints={client}"), format!("--cacert={}", ca.file())]).args(flags);
@@ -465,14 +463,14 @@ fn client_cert_auth_at_the_top_level_of_a_file_is_enforced() {
     assert!(server.log().contains("client-transport-security.client-cert-auth"), "{}", server.log());
 }
 
-/// The line that says by which settings a member runs.
+/// Returns the `starting an etcd server` log event, which lists the effective settings.
 fn summary(server: &Server) -> serde_json::Value {
     let log = server.log();
     let mut lines = log.lines().filter_map(|line| serde_json::from_str::<serde_json::Value>(line).ok());
     lines.find(|line| line["msg"] == "starting an etcd server").unwrap_or_else(|| panic!("no summary in {log}"))
 }
 
-/// … has the same fields as Go's, with the same values, but for what a program is made of.
+/// The startup log event has the same fields and values as Go etcd's, except for build- and runtime-specific ones.
 #[test]
 fn a_member_says_by_which_settings_it_runs_as_gos_does() {
     let folder = TempDir::new("summary");
@@ -491,10 +489,10 @@ fn a_member_says_by_which_settings_it_runs_as_gos_does() {
         let ports = (server.launch().client_port.to_string(), server.launch().peer_port.to_string());
         let told = summary(&server).to_string().replace(&ports.0, "CLIENT").replace(&ports.1, "PEER");
         let told = told.replace(&folder.join(name).display().to_string(), "DIR");
-        serde_json::from_str::<BTreeMap<String, serde_json::Value>>(&told).expect("JSON")
+        serde_json::from_str::<BTreeMap<String, serde_json::Value>>(&told).expect("invalid JSON")
     };
     let (go, ours) = (of(&reference.program("3.7", "etcd"), "go"), of(&our_etcd(), "ours"));
-    // Go rounds a quota of processors up, and to two at least.
+    // `max-cpu-set` may differ, because Go rounds a CPU quota up and uses a minimum of two.
     let made_of = ["max-cpu-set", "ts", "caller", "git-sha", "go-version", "local-address", "initial-corrupt-check"];
     for (field, value) in go.iter().filter(|(field, _)| !made_of.contains(&field.as_str())) {
         assert_eq!(ours.get(field), Some(value), "{field}");
@@ -515,11 +513,11 @@ fn metric(server: &Server, series: &str) -> f64 {
     scrape::value(&page, series).unwrap_or_else(|| panic!("no {series} in {page}"))
 }
 
-/// Asks again until it is so.
+/// Polls until `condition` returns true. Panics on timeout.
 fn until(what: &str, mut so: impl FnMut() -> bool) {
     let end = Instant::now() + PATIENCE;
     while !so() {
-        assert!(Instant::now() < end, "not within {PATIENCE:?}: {what}");
+        assert!(Instant::now() < end, "timed out after {PATIENCE:?} waiting until {what}");
         std::thread::park_timeout(Duration::from_millis(10));
     }
 }
@@ -538,17 +536,17 @@ async fn requests_and_streams_have_their_limits() {
         let done: Result<pb::TxnResponse, Status> = wire.unary(ask::TXN, &txn).await;
         assert_eq!(done.is_err(), refused, "{ops} operations: {done:?}");
     }
-    let refused = put(&wire, "large", &"v".repeat(1001)).await.expect_err("it is too large");
+    let refused = put(&wire, "large", &"v".repeat(1001)).await.expect_err("an oversized request should fail");
     assert_eq!(refused.message(), "etcdserver: request is too large");
     let settings = frames::announced(&server.client_address());
-    assert!(settings.windows(6).any(|setting| setting == [0, 3, 0, 0, 0, 7]), "streams at a time: {settings:?}");
+    assert!(settings.windows(6).any(|setting| setting == [0, 3, 0, 0, 0, 7]), "expected SETTINGS_MAX_CONCURRENT_STREAMS=7 in {settings:?}");
     let mut puts = 0;
     let full = loop {
         match put(&wire, &format!("key{puts}"), &"v".repeat(900)).await {
             Ok(_) => puts += 1,
             Err(e) => break e,
         }
-        assert!(puts < 2000, "more than the quota went in");
+        assert!(puts < 2000, "the backend quota was not enforced");
     };
     assert_eq!(full.message(), "etcdserver: mvcc: database space exceeded");
 }
@@ -557,7 +555,7 @@ async fn requests_and_streams_have_their_limits() {
 async fn no_limit_of_streams_is_zero_as_in_go() {
     let folder = TempDir::new("no-limit");
     let server = started(&folder, &["--max-concurrent-streams=0"]);
-    put(&Wire::connect(&server.client_url()).await, "a", "b").await.expect("it is let in");
+    put(&Wire::connect(&server.client_url()).await, "a", "b").await.expect("a stream limit of 0 should not reject requests");
 }
 
 #[test]
@@ -565,7 +563,7 @@ fn a_client_that_answers_no_ping_is_left() {
     let folder = TempDir::new("keepalive");
     let server = started(&folder, &["--grpc-keepalive-interval=1s", "--grpc-keepalive-timeout=1s"]);
     let open = [frames::greeting(), frames::call(1, ask::WATCH, &[])].concat();
-    // By default that would take two hours.
+    // With the default keepalive interval, closing the connection would take two hours.
     assert!(frames::fate(&server.client_address(), &open, PATIENCE).closed);
 }
 
@@ -589,7 +587,7 @@ fn ports_are_shared_where_both_say_so() {
     assert!(first.log().contains("\"configuring socket options\",\"reuse-address\":true,\"reuse-port\":true"));
     let mut second = Launch::new(&our_etcd(), &folder.join("second"));
     second.client_port = first.launch().client_port;
-    let refused = second.try_start().expect_err("the port is taken");
+    let refused = second.try_start().expect_err("binding a port in use should fail");
     assert!(refused.log.contains("address already in use"), "{refused}");
     let second = second.with_flags(&flags).try_start().unwrap_or_else(|e| panic!("{e}"));
     assert_eq!(second.client_address(), first.client_address());
@@ -604,8 +602,8 @@ fn memory_is_locked_or_the_member_says_why_not() {
             assert!(server.log().contains("LimitMEMLOCK"), "{}", server.log());
         }
         Ok(server) => {
-            let status = fs::read_to_string(format!("/proc/{}/status", server.pid())).expect("it runs");
-            let locked = status.lines().find_map(|line| line.strip_prefix("VmLck:")).expect("Linux tells it");
+            let status = fs::read_to_string(format!("/proc/{}/status", server.pid())).expect("failed to read the file");
+            let locked = status.lines().find_map(|line| line.strip_prefix("VmLck:")).expect("no VmLck line in the process status");
             assert_ne!(locked.trim(), "0 kB");
         }
         Err(refusal) => {
@@ -621,7 +619,7 @@ async fn without_fsync_nothing_is_synced() {
     let folder = TempDir::new("fsync");
     for (flags, synced) in [(&[][..], true), (&["--unsafe-no-fsync"], false)] {
         let server = Launch::new(&our_etcd(), &folder.join(&synced.to_string())).with_flags(flags).start();
-        put(&Wire::connect(&server.client_url()).await, "k", "v").await.expect("a put");
+        put(&Wire::connect(&server.client_url()).await, "k", "v").await.expect("put failed");
         assert_eq!(metric(&server, "etcd_disk_wal_fsync_duration_seconds_count") > 0.0, synced);
     }
 }
@@ -633,27 +631,27 @@ async fn the_page_store_is_written_as_often_as_was_asked_for() {
     let wire = Wire::connect(&server.client_url()).await;
     let commits = || metric(&server, "etcd_disk_backend_commit_duration_seconds_count");
     let (before, began) = (commits(), Instant::now());
-    // By default one comes after five seconds, or sixteen megabytes.
+    // By default, the backend commits every 5 s or after 16 MB of changes.
     let by_default = || began.elapsed().as_secs_f64() / 5.0 + 1.0;
     for n in 0.. {
-        put(&wire, "k", &n.to_string()).await.expect("a put");
+        put(&wire, "k", &n.to_string()).await.expect("put failed");
         if commits() - before >= by_default() + 3.0 {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "{} checkpoints in {:?}", commits() - before, began.elapsed());
+        assert!(began.elapsed() < PATIENCE, "only {} backend commits in {:?}", commits() - before, began.elapsed());
     }
 }
 
-/// Two megabytes that nobody needs any longer, and how large the page store is then.
+/// Leaves at least 2 MB of free pages in the backend by overwriting a key and then compacting.
 async fn bloat(server: &Server) {
     let wire = Wire::connect(&server.client_url()).await;
     for _ in 0..30 {
-        put(&wire, "k", &"v".repeat(100_000)).await.expect("a put");
+        put(&wire, "k", &"v".repeat(100_000)).await.expect("put failed");
     }
     let _: pb::DefragmentResponse =
-        wire.unary(ask::DEFRAGMENT, &pb::DefragmentRequest {}).await.expect("a defragmentation");
+        wire.unary(ask::DEFRAGMENT, &pb::DefragmentRequest {}).await.expect("defragmentation failed");
     let request = pb::CompactionRequest { physical: true, ..ask::compact(31) };
-    let _: pb::CompactionResponse = wire.unary(ask::COMPACT, &request).await.expect("a compaction");
+    let _: pb::CompactionResponse = wire.unary(ask::COMPACT, &request).await.expect("compaction failed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -662,7 +660,7 @@ async fn a_start_defragments_from_a_threshold_on() {
     let server = started(&folder, &[]);
     bloat(&server).await;
     server.stop();
-    let size = || fs::metadata(folder.join("data/member/snap/db")).expect("the page store").len();
+    let size = || fs::metadata(folder.join("data/member/snap/db")).expect("failed to stat the file").len();
     let large = size();
     let server = started(&folder, &["--bootstrap-defrag-threshold-megabytes=100"]);
     assert!(server.log().contains("Skipping defragmentation"), "{}", server.log());
@@ -681,10 +679,10 @@ async fn what_takes_longer_than_allowed_is_told_without_secrets() {
     {
         let server = Launch::new(&our_etcd(), &folder.join(&told.to_string())).with_flags(flags).start();
         let wire = Wire::connect(&server.client_url()).await;
-        put(&wire, "key", secret).await.expect("a put");
-        let _: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get("key")).await.expect("a range");
+        put(&wire, "key", secret).await.expect("put failed");
+        let _: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get("key")).await.expect("range request failed");
         let user = pb::AuthUserAddRequest { name: "root".into(), password: secret.into(), ..Default::default() };
-        let _: pb::AuthUserAddResponse = wire.unary(USER_ADD, &user).await.expect("a user");
+        let _: pb::AuthUserAddResponse = wire.unary(USER_ADD, &user).await.expect("failed to add the user");
         if told {
             for words in [
                 "\"response type\":\"/etcdserverpb.KV/Put\"",
@@ -709,35 +707,35 @@ fn a_log_goes_where_and_how_it_should() {
     let file = folder.join("etcd.log");
     let outputs = format!("--log-outputs={},stdout", file.display());
     let server = started(&folder, &[&outputs, "--log-format=console", "--log-level=debug"]);
-    let shown = fs::read_to_string(&file).expect("a log");
-    let line = shown.lines().find(|line| line.contains("starting an etcd server")).expect("the summary");
+    let shown = fs::read_to_string(&file).expect("failed to read the file");
+    let line = shown.lines().find(|line| line.contains("starting an etcd server")).expect("the startup log line is missing");
     let columns: Vec<&str> = line.split('\t').collect();
     assert_eq!((columns.len(), columns[1], columns[3]), (5, "info", "starting an etcd server"), "{line}");
-    assert!(server.log().contains("\tstarting an etcd server\t"), "stdout has it, too");
+    assert!(server.log().contains("\tstarting an etcd server\t"), "the log should also go to stdout");
     server.stop();
     let quiet = Launch::new(&our_etcd(), &folder.join("quiet"));
     let quiet = quiet.with_flags(&[&format!("--log-outputs={}", file.display()), "--log-level=error"]);
-    // It never says that it is ready, so it is asked.
-    let mut child = quiet.command().spawn().expect("it starts");
-    until("it serves", || std::net::TcpStream::connect(format!("127.0.0.1:{}", quiet.client_port)).is_ok());
-    child.kill().and_then(|()| child.wait()).expect("it ends");
-    assert!(!fs::read_to_string(&file).expect("a log")[shown.len()..].contains("\"level\":\"info\""));
+    // Poll the client port, because the readiness message is not logged at level `error`.
+    let mut child = quiet.command().spawn().expect("failed to run the command");
+    until("the client port accepts connections", || std::net::TcpStream::connect(format!("127.0.0.1:{}", quiet.client_port)).is_ok());
+    child.kill().and_then(|()| child.wait()).expect("failed to kill the process");
+    assert!(!fs::read_to_string(&file).expect("failed to read the file")[shown.len()..].contains("\"level\":\"info\""));
 }
 
 #[test]
 fn a_full_log_file_is_rotated() {
     let folder = TempDir::new("rotation");
     let file = folder.join("etcd.log");
-    fs::write(&file, vec![b'\n'; (1 << 20) - 10]).expect("a writable folder");
+    fs::write(&file, vec![b'\n'; (1 << 20) - 10]).expect("failed to write the file");
     let outputs = format!("--log-outputs={},stderr", file.display());
     let rotation = "--log-rotation-config-json={\"maxsize\": 1, \"maxbackups\": 1, \"compress\": true}";
     let server = started(&folder, &["--enable-log-rotation", rotation, &outputs]);
-    assert!(fs::read_to_string(&file).expect("a log").starts_with("{\"level\""), "it begins anew");
+    assert!(fs::read_to_string(&file).expect("failed to read the file").starts_with("{\"level\""), "rotation should start a new log file");
     let compressed = || {
-        let entries = fs::read_dir(folder.path()).expect("a folder").map(|e| e.expect("an entry").file_name());
+        let entries = fs::read_dir(folder.path()).expect("failed to list the directory").map(|e| e.expect("failed to read a directory entry").file_name());
         entries.filter(|name| name.to_string_lossy().ends_with(".log.gz")).count()
     };
-    until("the old one is compressed", || compressed() == 1);
+    until("the rotated log file is compressed", || compressed() == 1);
     drop(server);
 }
 
@@ -749,19 +747,19 @@ async fn history_is_compacted_and_watchers_are_told_in_the_pace_of_the_settings(
     let wire = Wire::connect(&server.client_url()).await;
     let watch = pb::WatchCreateRequest { progress_notify: true, ..ask::watch("nobody", "") };
     let mut stream = wire.stream(ask::WATCH, prost::Message::encode_to_vec(&ask::create(watch)).into(), &[]);
-    let created: Option<pb::WatchResponse> = stream.next().await.expect("a watch");
+    let created: Option<pb::WatchResponse> = stream.next().await.expect("failed to create the watch");
     assert!(created.is_some_and(|response| response.created));
-    // By default it comes after ten minutes.
-    let progress: Option<pb::WatchResponse> = stream.next().await.expect("progress");
+    // With the default interval, the progress notification would take ten minutes.
+    let progress: Option<pb::WatchResponse> = stream.next().await.expect("expected a progress notification");
     assert!(progress.is_some_and(|response| !response.created && response.events.is_empty()));
     let end = Instant::now() + PATIENCE;
     loop {
-        put(&wire, "k", "v").await.expect("a put");
+        put(&wire, "k", "v").await.expect("put failed");
         let old = pb::RangeRequest { revision: 2, ..ask::get("k") };
         let read: Result<pb::RangeResponse, Status> = wire.unary(ask::RANGE, &old).await;
         match read {
             Err(e) if e.message().contains("required revision has been compacted") => break,
-            other => assert!(Instant::now() < end, "revision 2 is still there: {other:?}"),
+            other => assert!(Instant::now() < end, "revision 2 was not compacted: {other:?}"),
         }
         tokio::task::yield_now().await;
     }

@@ -1,5 +1,4 @@
-//! Members whose data rotted are found: while they run, by the hashes of compactions, and before they serve again. Beside
-//! Go's members, which ask ours and are asked by ours, where `OXETCD_REFERENCE` is set.
+//! Tests the periodic, compaction hash and initial corruption checks. If `OXETCD_REFERENCE` is set, also tests clusters in which oxetcd and Go etcd members check each other.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::ask;
@@ -22,14 +21,14 @@ async fn call<A: Message + Default>(server: &Server, path: &'static str, request
 }
 
 async fn status(server: &Server) -> pb::StatusResponse {
-    call(server, ask::STATUS, &pb::StatusRequest {}).await.expect("a status")
+    call(server, ask::STATUS, &pb::StatusRequest {}).await.expect("failed to get the status")
 }
 
 fn id(status: &pb::StatusResponse) -> u64 {
-    status.header.expect("a header").member_id
+    status.header.expect("missing response header").member_id
 }
 
-/// Three members with keys whose values can be found in their files.
+/// Starts three members and writes values that are easy to locate in their backend files.
 async fn cluster(folder: &TempDir, binaries: [PathBuf; 3], flags: &[&str]) -> Cluster {
     let launches = plan(&binaries[0], folder.path(), 3);
     let launches: Vec<Launch> = launches
@@ -40,12 +39,12 @@ async fn cluster(folder: &TempDir, binaries: [PathBuf; 3], flags: &[&str]) -> Cl
     let cluster = Cluster::start(&launches).unwrap_or_else(|refusal| panic!("{refusal}"));
     for n in 0..20 {
         let request = pb::PutRequest { key: format!("k{n}").into(), value: SOUND.into(), ..Default::default() };
-        call::<pb::PutResponse>(&cluster.members[0], ask::PUT, &request).await.expect("a put");
+        call::<pb::PutResponse>(&cluster.members[0], ask::PUT, &request).await.expect("put failed");
     }
     cluster
 }
 
-/// Member `at` follows, stops, and its file is changed. Answers its id, and how it is started again.
+/// Moves leadership away from a member, stops it and corrupts values in its backend. Returns its ID and launch configuration.
 async fn rot(cluster: &mut Cluster, at: usize) -> (u64, Launch) {
     let own = id(&status(&cluster.members[at]).await);
     let other = id(&status(&cluster.members[(at + 1) % 3]).await);
@@ -53,34 +52,34 @@ async fn rot(cluster: &mut Cluster, at: usize) -> (u64, Launch) {
     while status(&cluster.members[at]).await.leader == own {
         let request = pb::MoveLeaderRequest { target_id: other };
         let moved = call::<pb::MoveLeaderResponse>(&cluster.members[at], ask::MOVE_LEADER, &request).await;
-        // A vote that a slow disk holds up is too late.
+        // Retry on failure, because a slow disk can delay a vote past the leadership transfer timeout.
         assert!(moved.is_ok() || Instant::now() < until, "{moved:?}");
     }
     let server = cluster.members.remove(at);
     let launch = server.launch().clone();
     server.stop();
     let path = launch.data_dir.join("member/snap/db");
-    let mut bytes = std::fs::read(&path).expect("the database");
+    let mut bytes = std::fs::read(&path).expect("failed to read the file");
     let places: Vec<usize> =
         bytes.windows(SOUND.len()).enumerate().filter(|(_, w)| *w == SOUND).map(|(place, _)| place).collect();
-    assert!(!places.is_empty(), "the values are in the file");
+    assert!(!places.is_empty(), "the values were not found in the backend file");
     places.into_iter().for_each(|place| bytes[place..place + ROTTEN.len()].copy_from_slice(ROTTEN));
-    std::fs::write(&path, bytes).expect("the database");
+    std::fs::write(&path, bytes).expect("failed to write the file");
     (own, launch)
 }
 
-/// Waits for the alarm that blames the member.
+/// Waits for an alarm and asserts that it is a CORRUPT alarm for `member`.
 async fn blamed(cluster: &Cluster, member: u64) {
     let until = Instant::now() + PATIENCE;
     let get = pb::AlarmRequest::default();
     loop {
-        let found: pb::AlarmResponse = call(&cluster.members[0], ask::ALARM, &get).await.expect("alarms");
+        let found: pb::AlarmResponse = call(&cluster.members[0], ask::ALARM, &get).await.expect("failed to list alarms");
         if !found.alarms.is_empty() {
             let corrupt = pb::AlarmMember { member_id: member, alarm: pb::AlarmType::Corrupt as i32 };
             assert_eq!(found.alarms, [corrupt]);
             return;
         }
-        assert!(Instant::now() < until, "nobody is blamed:\n{}", cluster.members[0].log());
+        assert!(Instant::now() < until, "no alarm was raised:\n{}", cluster.members[0].log());
     }
 }
 
@@ -91,12 +90,12 @@ async fn is_found_while_it_runs(binaries: [PathBuf; 3], at: usize, flags: &[&str
     cluster.members.push(launch.try_start().unwrap_or_else(|refusal| panic!("{refusal}")));
     if flags == COMPACTIONS {
         let compact = pb::CompactionRequest { revision: 15, physical: false };
-        call::<pb::CompactionResponse>(&cluster.members[0], ask::COMPACT, &compact).await.expect("a compaction");
+        call::<pb::CompactionResponse>(&cluster.members[0], ask::COMPACT, &compact).await.expect("compaction failed");
     }
-    // The periodic check needs nothing to be asked, and may have found it by now.
+    // The periodic check needs no trigger, so it may have raised the alarm already.
     blamed(&cluster, member).await;
     let refused = call::<pb::PutResponse>(&cluster.members[0], ask::PUT, &ask::put("k", "v")).await;
-    assert_eq!(refused.expect_err("nothing is written any more").message(), "etcdserver: corrupt cluster");
+    assert_eq!(refused.expect_err("writes should fail after a CORRUPT alarm").message(), "etcdserver: corrupt cluster");
 }
 
 const EVERY_SECOND: &[&str] = &["--corrupt-check-time=1s"];
@@ -139,13 +138,13 @@ async fn rotten_data_is_found_before_a_member_serves_again() {
     let folder = TempDir::for_cluster("rotten-start");
     let check = ["--feature-gates=InitialCorruptCheck=true"];
     let mut cluster = cluster(&folder, ours(), &check).await;
-    // A sound one starts.
+    // An uncorrupted member passes the check and starts.
     let server = cluster.members.remove(0);
     let launch = server.launch().clone();
     server.stop();
     cluster.members.insert(0, launch.try_start().unwrap_or_else(|refusal| panic!("{refusal}")));
     let (_, launch) = rot(&mut cluster, 0).await;
-    let refusal = launch.try_start().expect_err("it differs from its peers");
+    let refusal = launch.try_start().expect_err("a corrupted member should fail to start");
     assert!(refusal.log.contains("found data inconsistency with peers"), "{refusal}");
 }
 
@@ -175,7 +174,7 @@ async fn corrupted_leader_is_blamed_instead_of_a_follower() {
     while status(&cluster.members[0]).await.errors.iter().all(|error| !error.contains("CORRUPT")) {
         for server in &cluster.members[..2] {
             let request = pb::MoveLeaderRequest { target_id: member };
-            // Only the leader accepts it.
+            // Ignore errors, because only the current leader accepts MoveLeader.
             let _moved = call::<pb::MoveLeaderResponse>(server, ask::MOVE_LEADER, &request).await;
         }
         assert!(Instant::now() < until, "no alarm:\n{}", cluster.members[2].log());

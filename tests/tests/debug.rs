@@ -1,5 +1,4 @@
-//! What is served below `/debug/` to those who look into a member, beside Go etcd 3.7: when it is served, the pages of calls and
-//! events, and profiles in pprof's format. `log_events` checks the log.
+//! Tests the `/debug/` endpoints against Go etcd 3.7: when they are enabled, the request and event pages, and pprof profiles. The `log_events` module tests log output.
 
 mod log_events;
 mod tools;
@@ -21,7 +20,7 @@ use std::time::{Duration, Instant};
 const PATIENCE: Duration = Duration::from_secs(120);
 const SECRET: &str = "planted-secret";
 
-/// Our program, and Go's where it is.
+/// Returns the oxetcd binary, followed by Go etcd's if it is available.
 fn programs() -> Vec<PathBuf> {
     let gos = Reference::find().map(|reference| reference.program("3.7", "etcd"));
     [our_etcd()].into_iter().chain(gos).collect()
@@ -51,7 +50,7 @@ fn pages_are_served_at_debug_level_and_profiles_when_asked_for_too() {
     }
 }
 
-/// A page without its tags, one space between words, and the head of the page left out.
+/// Returns an HTML page's text from its first heading on, with tags removed and whitespace collapsed.
 fn words(page: &str) -> String {
     let body = page.split_once("<h1>").map_or(page, |(_, body)| body);
     let texts = body.split('<').map(|piece| piece.split_once('>').map_or(piece, |(_, text)| text));
@@ -59,7 +58,7 @@ fn words(page: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-/// Fetches until the page is as it is to be: a call is finished a moment after its answer.
+/// Polls a page until `is_ready` accepts it, because a call is recorded as finished shortly after its response is sent.
 fn settled(server: &Server, path: &str, done: impl Fn(&str) -> bool) -> String {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -73,21 +72,21 @@ fn settled(server: &Server, path: &str, done: impl Fn(&str) -> bool) -> String {
     }
 }
 
-/// Something that works, something that fails, something that goes on.
+/// Sends successful requests and a failing one, then returns an open watch stream.
 async fn talk(server: &Server) -> oxetcd_tests::wire::Stream {
     let wire = Wire::connect(&server.client_url()).await;
     let put: Result<pb::PutResponse, _> = wire.unary(ask::PUT, &ask::put("key", SECRET)).await;
-    put.expect("it is stored");
+    put.expect("put failed");
     let range: Result<pb::RangeResponse, _> = wire.unary(ask::RANGE, &ask::get("key")).await;
-    assert_eq!(range.expect("it is found").count, 1);
+    assert_eq!(range.expect("range request failed").count, 1);
     let compact = pb::CompactionRequest { revision: 100, ..Default::default() };
     let compacted: Result<pb::CompactionResponse, _> = wire.unary(ask::COMPACT, &compact).await;
-    compacted.expect_err("that is in the future");
+    compacted.expect_err("compacting a future revision should fail");
     let user = pb::AuthUserAddRequest { name: "u".into(), password: SECRET.into(), ..Default::default() };
     let added: Result<pb::AuthUserAddResponse, _> = wire.unary("/etcdserverpb.Auth/UserAdd", &user).await;
-    added.expect("it is added");
+    added.expect("failed to add the user");
     let mut watch = wire.stream(ask::WATCH, ask::create(ask::watch("key", "")).encode_to_vec().into(), &[]);
-    watch.next::<pb::WatchResponse>().await.expect("it is created");
+    watch.next::<pb::WatchResponse>().await.expect("failed to create the watch");
     watch
 }
 
@@ -100,7 +99,7 @@ async fn calls_are_shown_as_on_gos_page_but_for_their_secrets() {
         let server = Launch::new(etcd, &data).with_flags(&["--log-level=debug", "--bcrypt-cost=4"]).start();
         let watch = talk(&server).await;
         let family = "fam=grpc.Recv.etcdserverpb.KV";
-        // All three calls have ended.
+        // Wait until all three KV calls are listed as finished.
         let titles = |page: &str| page.matches("<td>/etcdserverpb.KV/").count();
         settled(&server, &format!("/debug/requests?{family}&b=0"), |page| titles(page) == 3);
         let idle = "grpc.Recv.etcdserverpb.Auth [0 active]";
@@ -145,7 +144,7 @@ async fn calls_are_shown_as_on_gos_page_but_for_their_secrets() {
     }
 }
 
-/// Names and labels of a profile.
+/// The subset of pprof's `Profile` message that these tests inspect.
 #[derive(Clone, PartialEq, Message)]
 struct Profile {
     #[prost(message, repeated, tag = "2")]
@@ -167,8 +166,8 @@ fn profile(server: &Server, name: &str) -> Profile {
     let (head, body) = reply.bytes();
     assert_eq!((head.status, head.headers["content-type"].as_str()), (200, "application/octet-stream"), "{name}");
     let mut plain = Vec::new();
-    flate2::read::GzDecoder::new(&body[..]).read_to_end(&mut plain).expect("it is gzipped");
-    Profile::decode(&plain[..]).expect("it is a profile")
+    flate2::read::GzDecoder::new(&body[..]).read_to_end(&mut plain).expect("read failed");
+    Profile::decode(&plain[..]).expect("invalid pprof profile")
 }
 
 impl Profile {
@@ -190,7 +189,7 @@ fn profiles_are_of_this_very_program_and_in_pprofs_format() {
     assert!(threads.has("core") && threads.has("network-0") && threads.has("watch-hub"), "{threads:?}");
     let text = get(&server, "/debug/pprof/goroutine?debug=1").body;
     assert!(text.starts_with("goroutine profile: total ") && text.contains(": core, "), "{text}");
-    // Somebody has to work for that.
+    // Generate load so that the CPU profile has samples.
     let address = server.client_address();
     let processors = std::thread::scope(|scope| {
         let (work, over) = std::sync::mpsc::channel::<()>();
@@ -211,7 +210,7 @@ fn profiles_are_of_this_very_program_and_in_pprofs_format() {
         }
     });
     assert!(!processors.samples.is_empty() && processors.has("nanoseconds"), "{processors:?}");
-    assert!(processors.has("etcd::driver::"), "functions have names: {processors:?}");
+    assert!(processors.has("etcd::driver::"), "the CPU profile lacks function names: {processors:?}");
     let heap = profile(&server, "heap");
     assert!(heap.has("inuse_space") && heap.has("alloc_objects"), "{heap:?}");
     assert!(get(&server, "/debug/pprof/heap?debug=1").body.starts_with("heap profile: "));
@@ -226,7 +225,7 @@ async fn fields_of_requests_are_printed_as_gos_http2_does() {
         launch.env.insert("GODEBUG".into(), "http2debug=2".into());
         let server = launch.start();
         let wire = Wire::connect(&server.client_url()).await;
-        let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("a", "b")).await.expect("a put");
+        let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("a", "b")).await.expect("put failed");
         for field in
             [format!("\":authority\" = \"{}\"", server.client_address()), format!("\":path\" = \"{}\"", ask::PUT)]
         {
@@ -237,7 +236,7 @@ async fn fields_of_requests_are_printed_as_gos_http2_does() {
     }
 }
 
-/// A read and a write whose cluster does not answer for a while leave a line that says where the time went.
+/// A read or write that is delayed by paused followers logs a trace with the duration of each step.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_requests_are_traced_with_their_steps() {
     for binary in programs() {
@@ -252,7 +251,7 @@ async fn slow_requests_are_traced_with_their_steps() {
         ] {
             followers().for_each(|member| member.pause());
             let (log, wire) = (seats.server(leader), wire.clone());
-            // Servers have the labels in orders of their own.
+            // Match by substring, because oxetcd and Go etcd order metric labels differently.
             let begun = || {
                 let page = get(log, "/metrics").body;
                 let calls = page.lines().filter(|line| line.starts_with("grpc_server_started_total"));
@@ -266,13 +265,13 @@ async fn slow_requests_are_traced_with_their_steps() {
                     wire.unary::<_, pb::RangeResponse>(ask::RANGE, &ask::get("k")).await.map(drop)
                 }
             });
-            // Where processors are busy it takes its time to get there, and only then does it wait.
+            // Start the delay only once the request has reached the server, which can take a while under CPU load.
             while !asked.is_finished() && begun() == before {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             tokio::time::sleep(Duration::from_millis(400)).await;
             followers().for_each(|member| member.signal(Signal::CONT));
-            asked.await.expect("it does not panic").expect("it is answered at last");
+            asked.await.expect("the task panicked").expect("the request should succeed once the followers resume");
             let is_told = |line: &str| {
                 let fields: Option<serde_json::Value> = serde_json::from_str(line).ok();
                 fields.is_some_and(|line| {
@@ -300,7 +299,7 @@ fn profiles_of_contention_have_gos_form() {
             assert!(found.has("contentions") && found.has("delay"), "{found:?}");
             let said = get(&server, &format!("/debug/pprof/{name}?debug=1")).body;
             assert!(said.starts_with(text) && said.lines().count() >= lines, "{said}");
-            // Go's runtime may have waited for locks of its own.
+            // Only oxetcd's profile must be empty, because Go's runtime may record contention on its internal locks.
             assert!(!is_ours || found.samples.is_empty() && said.lines().count() == lines, "{found:?} {said}");
         }
     }
@@ -312,10 +311,10 @@ fn what_there_is_not_is_said() {
     let server = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&["--enable-pprof"]).start();
     for (path, status, text) in [
         ("nonsense", 404, "Unknown profile"),
-        ("trace?seconds=1", 501, "does not measure"),
+        ("trace?seconds=1", 501, "does not support Go execution traces"),
         ("heap?seconds=0", 400, "must be a positive integer"),
         ("heap?seconds=1&debug=1", 400, "seconds and debug params are incompatible"),
-        ("profile?seconds=99999", 400, "may last"),
+        ("profile?seconds=99999", 400, "maximum profile duration"),
         ("symbol", 200, "num_symbols: 1\n"),
         ("symbol?0x10+nonsense", 200, "num_symbols: 1\n"),
     ] {
@@ -327,7 +326,7 @@ fn what_there_is_not_is_said() {
     assert_eq!(posted.status, 413);
     let line = get(&server, "/debug/pprof/cmdline").body;
     assert!(line.split('\0').any(|word| word == "--enable-pprof"), "{line}");
-    // One at a time.
+    // The symbol endpoint still works after the oversized request.
     let first = web::open(&server.client_address(), "GET", "/debug/pprof/symbol", &[], "").whole();
     assert_eq!(first.status, 200);
 }

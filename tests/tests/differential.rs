@@ -1,6 +1,6 @@
-//! The same conversation with Go etcd 3.7 and with ours, each on a fresh data directory; every answer must be equal.
+//! Sends the same requests to Go etcd 3.7 and oxetcd, each with a fresh data directory, and requires identical responses.
 //!
-//! Needs `OXETCD_REFERENCE` (see CONTRIBUTING.md); `.ci/run` sets it. More random conversations: `OXETCD_SEEDS=500`.
+//! Requires `OXETCD_REFERENCE` (see CONTRIBUTING.md), which `.ci/run` sets. Set `OXETCD_SEEDS=500` to run more random request sequences.
 
 use oxetcd_tests::conversations;
 use oxetcd_tests::places::{Reference, count, our_etcd};
@@ -31,5 +31,5 @@ async fn generated_requests() {
         assert!(text.is_empty(), "seed {seed}: {text}");
         answers += ours.len();
     }
-    println!("generated requests: {answers} equal answers");
+    println!("generated requests: {answers} identical responses");
 }

@@ -1,4 +1,4 @@
-//! `etcdctl check doctor` and `etcdctl top` against clusters with real faults: ours, and Go's where `OXETCD_REFERENCE` is set.
+//! Tests `etcdctl check doctor` and `etcdctl top` against oxetcd clusters with injected faults, and against Go etcd clusters if `OXETCD_REFERENCE` is set.
 
 mod tools;
 
@@ -19,33 +19,32 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tools::{HINT, ask, our_etcdctl, our_etcdutl, until, words};
 
-/// More than a machine that stands still for a while needs.
+/// A command timeout that is long enough to tolerate a stalled test machine.
 const PATIENT: &str = "--command-timeout=20s";
 
-/// What the doctor says, and its exit code.
+/// Runs `check doctor` and returns its JSON report and exit code.
 fn examine(folder: &Path, flags: &str) -> (Value, Option<i32>) {
     let said = ask(&our_etcdctl(), folder, &[], &words(&format!("{flags} {PATIENT} check doctor -w json")), b"");
-    assert!(!said.err.contains(HINT), "findings are hints enough: {said:?}");
+    assert!(!said.err.contains(HINT), "check doctor should not print a hint in addition to its findings: {said:?}");
     let seen: Value = serde_json::from_str(&said.out).unwrap_or_else(|e| panic!("{e}: {said:?}"));
-    let critical = seen["critical"].as_u64().expect("a count");
+    let critical = seen["critical"].as_u64().expect("expected a JSON integer");
     assert_eq!(said.code, Some(i32::from(critical > 0)), "{said:?}");
     (seen, said.code)
 }
 
-/// `severity check member`, without what depends on the machine's disk.
+/// Formats each finding as `severity check member`. Omits disk, network and lag findings, which depend on the machine.
 fn findings(seen: &Value) -> Vec<String> {
     let all = seen["findings"].as_array().expect("findings").iter();
     let told = all.filter(|finding| !matches!(finding["check"].as_str(), Some("disk" | "network" | "lag")));
-    let text = |finding: &Value, name: &str| finding[name].as_str().expect("a text").to_owned();
+    let text = |finding: &Value, name: &str| finding[name].as_str().expect("expected a JSON string").to_owned();
     told.map(|f| format!("{} {} {}", text(f, "severity"), text(f, "check"), text(f, "member"))).collect()
 }
 
-/// Asks until the findings are these: on a machine that stands still a leader may be lost for a moment, and members agree on
-/// versions some seconds after they have come up.
+/// Reruns `check doctor` until it reports exactly the expected findings. Retries are needed because a stall can briefly cost the cluster its leader, and the cluster version is set a few seconds after startup.
 fn assert_findings(folder: &Path, flags: &str, wanted: &[&str]) -> Value {
     let mut last = Value::Null;
     let seen = until_or(wanted, &mut last, || examine(folder, flags).0);
-    seen.unwrap_or_else(|| panic!("{wanted:?} are not the findings of {flags}: {last:#}"))
+    seen.unwrap_or_else(|| panic!("expected findings {wanted:?} with {flags}, got: {last:#}"))
 }
 
 fn until_or(wanted: &[&str], last: &mut Value, mut look: impl FnMut() -> Value) -> Option<Value> {
@@ -55,7 +54,7 @@ fn until_or(wanted: &[&str], last: &mut Value, mut look: impl FnMut() -> Value) 
         if findings(last) == wanted {
             return Some(last.clone());
         }
-        println!("not yet: {:?}", findings(last));
+        println!("retrying; current findings: {:?}", findings(last));
         std::thread::sleep(Duration::from_millis(100));
     }
     None
@@ -73,7 +72,7 @@ fn a_healthy_cluster_is_told_from_one_with_a_dead_member_and_one_without_quorum(
             let folder = TempDir::for_cluster("doctor");
             let mut seats = Seats::found(&vec![program.clone(); 3], folder.path(), &[]);
             seats.agree().await;
-            // One endpoint is enough: the members' list names the others.
+            // One endpoint is enough, because `check doctor` finds the others in the member list.
             let mut flags = format!("--endpoints={}", seats.url(0));
             if has_users {
                 for line in ["user add root:secret", "auth enable"] {
@@ -98,11 +97,11 @@ fn a_healthy_cluster_is_told_from_one_with_a_dead_member_and_one_without_quorum(
             let seen = assert_findings(folder.path(), &flags, &["critical unreachable m3"]);
             let dead = seats.url(2);
             let found = seen["findings"].as_array().expect("findings").iter().find(|f| f["check"] == "unreachable");
-            let found = found.expect("it is there")["found"].as_str().expect("a text").to_owned();
-            assert_eq!(found, format!("{dead} does not answer: nobody listens there (connection refused)"));
+            let found = found.expect("expected an `unreachable` finding")["found"].as_str().expect("expected a JSON string").to_owned();
+            assert_eq!(found, format!("{dead} is unreachable: connection refused"));
             seats.kill(1);
             let all = ["critical quorum ", "critical unreachable m2", "critical unreachable m3"];
-            // Who has not logged in is not told who the members are, and without a leader nobody logs in.
+            // With auth enabled, only the lost quorum is reported: listing members requires a login, and a login requires a leader.
             assert_findings(folder.path(), &flags, &all[..if has_users { 1 } else { 3 }]);
             let all = flags.replace(&seats.url(0), &seats.urls().join(","));
             let seen = examine(folder.path(), &all).0;
@@ -128,7 +127,7 @@ fn members_of_an_even_cluster_with_a_learner_and_one_that_never_started_are_foun
         assert_findings(folder.path(), &flags, &["warning size "]);
         let (wire, port) = (Wire::connect(&seats.url(0)).await, free_ports().0);
         let request = pb::MemberAddRequest { peer_ur_ls: vec![format!("http://127.0.0.1:{port}")], is_learner: true };
-        // Refused until connections have stood for 5 s.
+        // MemberAdd is rejected until the peers have been connected for 5 s.
         let added = async {
             loop {
                 let added: Result<pb::MemberAddResponse, _> = wire.unary(requests::MEMBER_ADD, &request).await;
@@ -137,11 +136,11 @@ fn members_of_an_even_cluster_with_a_learner_and_one_that_never_started_are_foun
                 }
             }
         };
-        tokio::time::timeout(Duration::from_secs(120), added).await.expect("a learner more");
+        tokio::time::timeout(Duration::from_secs(120), added).await.expect("failed to add the learner");
         let seen = examine(folder.path(), &flags).0;
         let all = findings(&seen);
         assert!(all.iter().any(|finding| finding.starts_with("critical unstarted ")), "{seen:#}");
-        assert!(all.contains(&"warning size ".to_owned()), "a learner is no voter: {seen:#}");
+        assert!(all.contains(&"warning size ".to_owned()), "a learner must not count as a voter: {seen:#}");
     });
 }
 
@@ -158,7 +157,7 @@ fn members_restored_without_their_names_are_found() {
     let flags = format!("--endpoints={}", servers.each_ref().map(|server| server.client_url()).join(","));
     let seen = assert_findings(folder.path(), &flags, &["critical duplicate-id ", "note size "]);
     assert_eq!(seen["members"].as_array().expect("members").len(), 3, "{seen:#}");
-    // Two addresses of one server are not a finding.
+    // Two addresses of the same server must not be reported as duplicate member IDs.
     let flags = format!("--endpoints={},localhost:{}", source.client_url(), source.launch().client_port);
     assert_findings(folder.path(), &flags, &["note size "]);
 }
@@ -190,11 +189,11 @@ fn only_the_diverged_member_is_blamed() {
         seats.agree().await;
         seats.stop(1);
         let db = seats.launch(1).data_dir.join("member/snap/db");
-        let mut bytes = std::fs::read(&db).expect("a database");
+        let mut bytes = std::fs::read(&db).expect("failed to read the file");
         while let Some(at) = bytes.windows(11).position(|window| window == b"planted-key") {
             bytes[at] = b'P';
         }
-        std::fs::write(&db, bytes).expect("a database");
+        std::fs::write(&db, bytes).expect("failed to write the file");
         seats.start(1);
         assert_findings(folder.path(), &format!("--endpoints={}", seats.url(0)), &["critical hash m2"]);
     });
@@ -230,7 +229,7 @@ fn a_certificate_that_ends_soon_and_a_member_that_nobody_reaches_are_found() {
         let launch = Launch::new(&our_etcd(), &folder.join(&format!("data{days}"))).with_tls(true, false);
         let server = launch.with_flags(&[pair[0].as_str(), pair[1].as_str()]).start();
         let seen = assert_findings(folder.path(), &format!("{flags} --endpoints={}", server.client_url()), &wanted);
-        let left = seen["members"][0]["certificateDays"].as_i64().expect("days");
+        let left = seen["members"][0]["certificateDays"].as_i64().expect("expected a JSON integer");
         assert!((days - 1..=days).contains(&left), "{seen:#}");
     }
     let dead = free_ports().0;
@@ -257,7 +256,7 @@ fn a_small_quota_is_found_before_and_after_it_is_reached() {
         assert!(said.code == Some(0) || said.err.contains("database space exceeded"), "{said:?}");
         (said.code != Some(0)).then_some(())
     });
-    assert!(warned, "the doctor warns before the quota is reached");
+    assert!(warned, "check doctor should warn before the quota is reached");
     let seen = examine(folder.path(), &flags).0;
     assert!(findings(&seen).contains(&"critical alarm default".to_owned()), "{seen:#}");
 }
@@ -272,30 +271,30 @@ fn top_shows_each_member_once_where_there_is_no_terminal() {
         seats.kill((leader + 1) % 3);
         let leader = format!("m{}", seats.leader().await + 1);
         let line = words(&format!("--endpoints={} {PATIENT} top --once", seats.urls().join(",")));
-        let shown = until("two members that answer", || {
+        let shown = until("two responding members", || {
             let said = ask(&our_etcdctl(), folder.path(), &[], &line, b"");
             let head = said.out.lines().next().unwrap_or_default().to_owned();
-            let is_so = head.starts_with(&format!("3 members, 2 answer; leader: {leader}, term "))
+            let is_so = head.starts_with(&format!("3 members, 2 reachable; leader: {leader}, term "))
                 && head.ends_with("leases: 0");
             is_so.then_some(said)
         });
         assert_eq!((shown.code, shown.err.as_str()), (Some(0), ""), "{shown:?}");
-        assert!(!shown.out.contains('\x1b'), "plain text: {shown:?}");
+        assert!(!shown.out.contains('\x1b'), "the output should have no escape sequences: {shown:?}");
         let lines: Vec<&str> = shown.out.lines().collect();
         assert_eq!(lines.len(), 5, "{shown:?}");
         assert!(lines[1].starts_with("MEMBER") && lines[1].contains("WATCHERS"), "{shown:?}");
-        assert_eq!(lines.iter().filter(|line| line.contains("  silent  ")).count(), 1, "{shown:?}");
+        assert_eq!(lines.iter().filter(|line| line.contains("  unreachable  ")).count(), 1, "{shown:?}");
         assert!(lines.iter().any(|line| line.starts_with(&leader) && line.contains("leader  ")), "{shown:?}");
     });
 }
 
-/// `script` gives it a terminal; `q` is what somebody types.
+/// Runs `top` in a pseudo-terminal created by `script` and quits it by sending `q`.
 #[test]
 fn top_on_a_terminal_ends_with_q_and_leaves_the_screen_as_it_was() {
     let folder = TempDir::new("top-terminal");
     let is_there = Command::new("script").arg("--version").output().is_ok();
     if !is_there {
-        oxetcd_tests::skipped!("no `script` to make a terminal with");
+        oxetcd_tests::skipped!("`script` is not installed; it is needed to create a pseudo-terminal");
         return;
     }
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
@@ -305,29 +304,29 @@ fn top_on_a_terminal_ends_with_q_and_leaves_the_screen_as_it_was() {
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .spawn()
-        .expect("it is there");
-    let (mut screen, shown) = (child.stdout.take().expect("a pipe"), Arc::new(Mutex::new(Vec::new())));
+        .expect("failed to run the command");
+    let (mut screen, shown) = (child.stdout.take().expect("stdio should be piped"), Arc::new(Mutex::new(Vec::new())));
     let seen = shown.clone();
     let reader = std::thread::spawn(move || {
         let mut piece = [0; 4096];
         while let Ok(read @ 1..) = screen.read(&mut piece) {
-            seen.lock().expect("nobody panics with it").extend_from_slice(&piece[..read]);
+            seen.lock().expect("the mutex is poisoned").extend_from_slice(&piece[..read]);
         }
     });
-    let text = || oxetcd_tests::process::text(&shown.lock().expect("nobody panics with it"));
+    let text = || oxetcd_tests::process::text(&shown.lock().expect("the mutex is poisoned"));
     until("a frame", || text().contains("q: quit").then_some(()));
-    let mut keyboard = child.stdin.take().expect("a pipe");
-    keyboard.write_all(b"q").expect("it reads");
-    let status = until("the end", || child.try_wait().expect("it is ours"));
+    let mut keyboard = child.stdin.take().expect("stdio should be piped");
+    keyboard.write_all(b"q").expect("write failed");
+    let status = until("top to exit", || child.try_wait().expect("failed to wait for the process"));
     drop(keyboard);
-    reader.join().expect("it only reads");
+    reader.join().expect("the thread panicked");
     let out = text();
     assert!(status.success(), "{out}");
     for text in ["\x1b[?1049h", "MEMBER", "default", "\x1b[?1049l"] {
         assert!(out.contains(text), "no {text:?}: {out}");
     }
     let after = out.rsplit("\x1b[?1049l").next().unwrap_or_default();
-    assert!(after.contains(" echo ") && after.contains(" icanon "), "the terminal is as before: {after}");
+    assert!(after.contains(" echo ") && after.contains(" icanon "), "the terminal settings were not restored: {after}");
 }
 
 #[test]

@@ -1,5 +1,4 @@
-//! `etcd-dump-logs` and `etcd-dump-metrics`. Go's `etcd-dump-logs` 3.7.5 ends with a panic at the first entry that is no change
-//! of members, so it is asked about logs that hold nothing else; the rest is told from what was written.
+//! Tests `etcd-dump-logs` and `etcd-dump-metrics`. Go's `etcd-dump-logs` 3.7.5 panics on any entry other than a configuration change, so outputs are compared only for WALs without such entries. Other output is checked against the requests that were sent.
 
 mod tools;
 
@@ -19,7 +18,7 @@ fn dump(folder: &TempDir, line: &str) -> Said {
     ask(&tool("etcd-dump-logs"), folder.path(), &[], &words(line), b"")
 }
 
-/// A server's log in `data`, after these commands.
+/// Runs a fixed set of commands against `server` and returns a directory that has the resulting data directory in `data`.
 fn written(label: &str, server: &std::path::Path) -> TempDir {
     let folder = TempDir::new(label);
     let server = Launch::new(server, &folder.join("data")).with_flags(&["--bcrypt-cost=4"]).start();
@@ -69,7 +68,7 @@ fn entries_are_shown_with_what_they_ask_for() {
         }
         assert!(!all.out.contains("secret") && !all.out.contains("authenticate:"), "{}", all.out);
         assert!(lines.iter().any(|line| line.contains("\tnorm\theader:<ID:")), "{}", all.out);
-        let count = lines[5].strip_prefix("WAL entries: ").expect("a count");
+        let count = lines[5].strip_prefix("WAL entries: ").expect("failed to get the count");
         assert!(all.out.ends_with(&format!("\nEntry types (Normal,ConfigChange) count is : {count}\n")), "{}", all.out);
         assert_eq!(lines[6], format!("lastIndex={count}"));
 
@@ -91,28 +90,28 @@ fn entries_are_shown_with_what_they_ask_for() {
     }
 }
 
-/// From one index to another, and from elsewhere.
+/// Checks index ranges, `-wal-dir` and the errors for invalid arguments.
 fn parts(folder: &TempDir) {
     let part = dump(folder, "-start-index=3 --end-index=6 data");
     let lines: Vec<&str> = part.out.lines().collect();
     assert_eq!(lines[0], "Start dumping log entries from index 3.");
     assert_eq!(lines[3..5], ["WAL entries: 3", "lastIndex=5"]);
     assert!(lines[6].contains("\t         3\tnorm\t") && lines[8].contains("\t         5\tnorm\t"), "{lines:?}");
-    std::fs::rename(folder.join("data/member/wal"), folder.join("moved")).expect("it is there");
+    std::fs::rename(folder.join("data/member/wal"), folder.join("moved")).expect("rename failed");
     let moved = dump(folder, "-wal-dir moved data");
     assert!(moved.code == Some(0) && moved.out.contains("compaction:<"), "{moved:?}");
-    std::fs::rename(folder.join("moved"), folder.join("data/member/wal")).expect("it is there");
+    std::fs::rename(folder.join("moved"), folder.join("data/member/wal")).expect("rename failed");
     for (line, code, text) in [
         ("", 1, "Must provide data-dir argument (got [])"),
         ("a b", 1, "Must provide data-dir argument (got [a b])"),
         ("-start-snap x -start-index 3 data", 1, "start-snap and start-index flags cannot be used together."),
         ("-raw -entry-type Normal data", 1, "not supported in the RAW mode."),
         ("-start-snap no-such.snap data", 1, "Failed loading snapshot: "),
-        ("no-such-folder", 1, "Failed loading snapshot: no-such-folder/member/snap: no such file or directory; give "),
+        ("no-such-folder", 1, "Failed loading snapshot: no-such-folder/member/snap: no such file or directory; pass "),
         (
             "-start-index 99999 -wal-dir no-such-folder data",
             1,
-            "Failed reading WAL: no-such-folder: no such file or directory; give ",
+            "Failed reading WAL: no-such-folder: no such file or directory; pass ",
         ),
         ("-no-such-flag data", 2, "flag provided but not defined: -no-such-flag"),
         ("-entry-type Foo data", 0, "[Foo] is not a valid entry-type, ignored."),
@@ -133,11 +132,11 @@ fn decoders(folder: &TempDir) {
             "61",
         ),
     ] {
-        std::fs::write(folder.join("decoder.sh"), script).expect("a script");
+        std::fs::write(folder.join("decoder.sh"), script).expect("failed to write the file");
         let said = dump(folder, "-entry-type IRRDeleteRange -stream-decoder 'sh decoder.sh' data");
         assert_eq!(said.code, Some(0), "{said:?}");
         assert!(said.out.contains("\ttype\tdata\tdecoder_status\tdecoded_data\n"), "{said:?}");
-        let line = said.out.lines().find(|line| line.contains("delete_range")).expect("a line");
+        let line = said.out.lines().find(|line| line.contains("delete_range")).expect("an expected output line is missing");
         let fields: Vec<&str> = line.split('\t').collect();
         assert!(fields[4] == status && fields[5].contains(data), "{line}");
     }
@@ -158,30 +157,30 @@ fn raw(folder: &TempDir) {
     let later = dump(folder, "-raw -start-index 5 data").out;
     assert!(!later.contains("Index:4") && later.contains("Index:5 ") && later.contains("HardState: "), "{later}");
 
-    // A flipped byte is told, and what follows it shown all the same.
+    // A corrupted byte is reported as a CRC error, and the following records are still printed.
     let wal = folder.join("data/member/wal");
     let name = std::fs::read_dir(&wal)
-        .expect("a log")
+        .expect("failed to list the WAL directory")
         .flatten()
         .find(|file| file.path().extension().is_some_and(|e| e == "wal"));
-    let path = name.expect("a segment").path();
-    let sound = std::fs::read(&path).expect("a segment");
-    let at = sound.windows(4).position(|bytes| bytes == b"\n\x01b\x12").expect("the put");
+    let path = name.expect("no WAL segment found").path();
+    let sound = std::fs::read(&path).expect("failed to read the file");
+    let at = sound.windows(4).position(|bytes| bytes == b"\n\x01b\x12").expect("the key is missing from the WAL");
     let mut bad = sound.clone();
     bad[at + 2] = b'c';
-    std::fs::write(&path, &bad).expect("a segment");
+    std::fs::write(&path, &bad).expect("failed to write the file");
     let said = dump(folder, "-raw data");
     assert!(said.code == Some(0) && said.err.contains("Reading entry failed with CRC error: "), "{said:?}");
     assert!(said.out.contains("\\n\\001c\\022") && said.out.contains("EOF: All entries were processed."), "{said:?}");
-    std::fs::write(wal.join("note.txt"), "").expect("a file");
-    std::fs::write(&path, &sound[..at]).expect("a segment");
+    std::fs::write(wal.join("note.txt"), "").expect("failed to write the file");
+    std::fs::write(&path, &sound[..at]).expect("failed to write the file");
     let said = dump(folder, "-raw data");
     assert!(said.out.contains("ErrUnexpectedEOF: The last record might be corrupted, error: "), "{said:?}");
     assert!(said.err.contains("Warning: Ignoring not .wal file: note.txt"), "{said:?}");
-    assert!(std::fs::read(&path).expect("a segment") == sound[..at], "reading changed the log");
+    assert!(std::fs::read(&path).expect("failed to read the file") == sound[..at], "etcd-dump-logs modified the WAL");
 }
 
-/// Where Go's tool works, on logs of both tools.
+/// Compares the output with Go's `etcd-dump-logs` on WALs restored by either etcdutl, which contain only configuration changes.
 #[test]
 fn changes_of_members_are_shown_as_go_shows_them() {
     let Some(reference) = Reference::find() else { return };
@@ -227,12 +226,12 @@ fn metrics_are_listed_by_name_and_help() {
             said.out.starts_with("# server version: etcd_server_version{server_version=\"3.7.5\"}\n\n"),
             "{said:?}"
         );
-        // What a metric is about, our server says in words of its own.
+        // Check only that a description exists, because oxetcd's wording may differ from Go etcd's.
         let leader =
-            said.out.split("\n\n# name: \"etcd_server_has_leader\"\n# description: \"").nth(1).expect("a metric");
-        let (help, rest) = leader.split_once("\"\n# type: ").expect("a type");
+            said.out.split("\n\n# name: \"etcd_server_has_leader\"\n# description: \"").nth(1).expect("the metric is missing");
+        let (help, rest) = leader.split_once("\"\n# type: ").expect("the metric has no type");
         assert!(help.len() > 10 && rest.starts_with("\"gauge\"\netcd_server_has_leader\n\n"), "{leader}");
-        let handled = said.out.split("# name: \"grpc_server_handled_total\"").nth(1).expect("calls are counted");
+        let handled = said.out.split("# name: \"grpc_server_handled_total\"").nth(1).expect("the metric is missing");
         assert!(
             handled.starts_with("\n# description: \"") && handled.contains("\n# gRPC codes: \n#  - \""),
             "{handled}"
@@ -245,7 +244,7 @@ fn metrics_are_listed_by_name_and_help() {
     for (line, code, text) in [
         ("-addr ftp://127.0.0.1:1/metrics", 1, "is not a valid http:// or https:// URL"),
         ("-addr http://127.0.0.1:1/metrics", 1, "failed to write test key: "),
-        ("-download-ver v3.6.0", 1, "this program downloads nothing."),
+        ("-download-ver v3.6.0", 1, "downloading is not supported."),
         ("-addr http://127.0.0.1:1 -download-ver v3.6.0", 1, "specify either 'addr' or 'download-ver'"),
         ("-no-such-flag", 2, "flag provided but not defined: -no-such-flag"),
     ] {
@@ -271,7 +270,7 @@ fn metrics_are_fetched_over_https_from_a_trusted_server() {
     assert!(said.code == Some(0) && said.out.contains("# name: \"etcd_server_has_leader\""), "{said:?}");
 }
 
-/// Without an address, of two members of its own, whose peers have metrics.
+/// Without `-addr`, the tool starts its own two-member cluster so that peer metrics are included.
 #[test]
 fn metrics_of_two_members_are_listed() {
     let folder = TempDir::new("dump-metrics-two");

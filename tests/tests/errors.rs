@@ -1,4 +1,4 @@
-//! docs/errors.md has every text of the error table, what is answered besides it, and everything that ends a server.
+//! Checks that docs/errors.md documents every API error and every fatal server error.
 
 use oxetcd_tests::places::{read_source, source};
 use std::collections::BTreeSet;
@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 const PAGE: &str = "docs/errors.md";
 /// Crates whose fatal errors reach an operator.
 const CRATES: [&str; 5] = ["etcd", "server", "store", "wal", "bolt"];
-/// Where a start is refused for what it was told.
+/// Source directories with startup errors caused by invalid configuration.
 const REFUSALS: [&str; 2] = ["crates/etcd/src/driver/join", "crates/etcd/src/config"];
-/// The URL parser, whose errors end a start too.
+/// Source files of the URL parser, whose errors also abort startup.
 const URLS: [&str; 2] = ["crates/go/src/url.rs", "crates/go/src/member_url.rs"];
-/// … by whoever logs.
+/// Source directory of the logging setup, whose errors also abort startup.
 const LOGGING: &str = "crates/etcd/src/logging";
 const PROXIES: [&str; 2] = ["crates/etcd/src/proxy", "crates/etcd/src/gateway"];
-/// Where certificates and keys are refused, and connections.
+/// Source files with errors about certificates, keys and TLS connections.
 const CREDENTIALS: [&str; 9] = [
     "crates/etcd/src/driver/auth/jwt.rs",
     "crates/tls/src/client.rs",
@@ -26,12 +26,12 @@ const CREDENTIALS: [&str; 9] = [
     "crates/tls/src/x509/certificate.rs",
     "crates/tls/src/x509/crl.rs",
 ];
-/// How the TLS library's errors are told.
+/// Source file that translates the TLS library's errors into messages.
 const HANDSHAKES: &str = "crates/tls/src/words.rs";
-/// Where the texts of a crate's own errors stand.
+/// Source files with `Display` implementations of error types.
 const DISPLAYS: [&str; 2] = ["crates/wal/src/error.rs", "crates/bolt/src/error.rs"];
 
-/// A string literal at the beginning of `rest`, as users read it: `…` for what is filled in.
+/// Parses the string literal at the start of `rest`, resolving escapes and replacing format placeholders with `…`.
 fn literal(rest: &str) -> Option<String> {
     let mut chars = rest.strip_prefix('"')?.chars().peekable();
     let mut text = String::new();
@@ -39,7 +39,7 @@ fn literal(rest: &str) -> Option<String> {
         match c {
             '"' => return Some(text),
             '\\' => match chars.next()? {
-                // The line goes on.
+                // A backslash before a newline continues the literal on the next line.
                 '\n' => while chars.next_if(|c| c.is_whitespace()).is_some() {},
                 'n' => text.push('\n'),
                 escaped => text.push(escaped),
@@ -55,7 +55,7 @@ fn literal(rest: &str) -> Option<String> {
     None
 }
 
-/// The literals that follow one of `calls`, behind what may stand in between.
+/// Returns the string literals that follow any of `calls`, skipping a `format!(` or formatter argument in between.
 fn literals(code: &str, calls: &[&str]) -> Vec<String> {
     let behind = |call: &&str| {
         let call = (*call).to_owned();
@@ -66,14 +66,14 @@ fn literals(code: &str, calls: &[&str]) -> Vec<String> {
         let rest = rest.strip_prefix("format!(").or_else(|| rest.strip_prefix("f,")).unwrap_or(rest);
         literal(rest.trim_start())
     });
-    // Those that only put other texts together have no words of their own.
+    // Skip literals that contain only placeholders and punctuation.
     found.filter(|text| text.chars().any(char::is_alphabetic)).collect()
 }
 
 fn rust_files(folder: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder).expect("a folder of sources") {
-        let path = entry.expect("an entry").path();
+    for entry in std::fs::read_dir(folder).expect("failed to list the directory") {
+        let path = entry.expect("failed to read a directory entry").path();
         match path.is_dir() {
             true => found.extend(rust_files(&path)),
             false if path.extension().is_some_and(|e| e == "rs") => found.push(path),
@@ -83,14 +83,14 @@ fn rust_files(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// What a file has before its tests.
+/// Returns the part of a source file before its first `#[cfg(test)]`.
 fn code(text: &str) -> &str {
     text.split("#[cfg(test)]").next().unwrap_or(text)
 }
 
-/// The literals that follow one of `calls` in the sources below a folder.
+/// Returns the string literals that follow any of `calls` in all Rust files under a directory.
 fn literals_below(folder: &str, calls: &[&str]) -> Vec<String> {
-    let read = |path: PathBuf| std::fs::read_to_string(path).expect("a source can be read");
+    let read = |path: PathBuf| std::fs::read_to_string(path).expect("failed to read the file");
     rust_files(&source(folder)).into_iter().map(read).flat_map(|text| literals(code(&text), calls)).collect()
 }
 
@@ -102,7 +102,7 @@ fn fatal_texts() -> BTreeSet<String> {
     let joining = source("crates/etcd/src/driver/join.rs");
     for path in REFUSALS.iter().flat_map(|folder| rust_files(&source(folder))).chain([joining]).chain(URLS.map(source))
     {
-        let text = std::fs::read_to_string(&path).expect("a source can be read");
+        let text = std::fs::read_to_string(&path).expect("failed to read the file");
         let is_tests = path.ends_with("tests.rs");
         let calls = [
             "Err(",
@@ -117,12 +117,12 @@ fn fatal_texts() -> BTreeSet<String> {
             "let missing = || ",
             "&dyn fmt::Display| {",
         ];
-        // A cell of the page is between such marks itself.
+        // Replace backticks, because docs/errors.md already wraps each message in backticks.
         let found = literals(code(&text), &calls).into_iter().map(|text| text.replace('`', "'"));
         texts.extend(found.filter(|_| !is_tests));
     }
     texts.extend(literals_below(LOGGING, &["Err(", "map_err(|e| ", "-> String {", "io::Error| {"]));
-    // These are named before they become errors.
+    // These files bind the message to a variable before building the error.
     for path in ["crates/store/src/apply.rs", "crates/store/src/applied.rs"] {
         texts.extend(literals(code(&read_source(path)), &["let text ="]));
     }
@@ -140,7 +140,7 @@ fn fatal_texts() -> BTreeSet<String> {
         ];
         texts.extend(literals(code(&read_source(path)), &calls));
     }
-    // Those of alerts stand behind "remote error", and are the other side's.
+    // Skip TLS alert names, which come from the peer and appear only after "remote error".
     texts.extend(literals(code(&read_source(HANDSHAKES)), &["=> ", "=> {"]).into_iter().filter(|t| t.contains(": ")));
     for path in DISPLAYS {
         texts.extend(literals(code(&read_source(path)), &["write!(", "f.write_str("]));
@@ -172,23 +172,23 @@ fn the_page_has_what_is_answered_besides_the_table() {
 #[test]
 fn the_page_has_everything_that_ends_a_server() {
     let texts = fatal_texts();
-    assert!(texts.len() > 50, "the sources are written otherwise than this test reads them: {texts:?}");
+    assert!(texts.len() > 50, "found too few messages; update this test's source patterns: {texts:?}");
     let missing = missing(&read_source(PAGE), texts.iter().map(String::as_str));
     assert!(missing.is_empty(), "{PAGE} lacks {missing:#?}");
 }
 
-/// Several of them may stand in one cell.
+/// Proxy errors are matched by prefix, because one table cell may list several messages.
 #[test]
 fn the_page_has_everything_that_ends_a_proxy() {
     let page = read_source(PAGE);
     let texts = PROXIES.iter().flat_map(|folder| literals_below(folder, &["told(", "said(", "fatal("]));
     let texts: BTreeSet<String> = texts.collect();
-    assert!(texts.len() > 8, "the sources are written otherwise than this test reads them: {texts:?}");
+    assert!(texts.len() > 8, "found too few messages; update this test's source patterns: {texts:?}");
     let missing: Vec<_> = texts.iter().filter(|text| !page.contains(&format!("`{}", text.trim_end()))).collect();
     assert!(missing.is_empty(), "{PAGE} lacks {missing:#?}");
 }
 
-/// The cells of a row; a `|` in a text has a backslash before it.
+/// Splits a Markdown table row into cells at each unescaped `|`.
 fn cells(row: &str) -> Vec<&str> {
     let inside = row.trim().trim_start_matches('|').trim_end_matches('|');
     let bars = inside.match_indices('|').filter(|(at, _)| !inside[..*at].ends_with('\\')).map(|(at, _)| at);
@@ -204,13 +204,13 @@ fn every_text_of_the_page_has_its_cause_and_its_cure() {
     let mut poor = Vec::new();
     for line in page.lines() {
         let row = if line.starts_with('|') { cells(line) } else { Vec::new() };
-        // A table's first row says how many it has.
+        // A table's header row determines its column count.
         columns = if columns == 0 || row.is_empty() { row.len() } else { columns };
         if row.len() != columns || row.iter().any(|cell| cell.is_empty()) {
             poor.push(line);
         }
     }
-    assert!(poor.is_empty(), "{PAGE} says nothing in a cell of {poor:#?}");
+    assert!(poor.is_empty(), "{PAGE} has rows with empty or missing cells: {poor:#?}");
     assert_eq!(cells("| a | b \\| c | |"), ["a", "b \\| c", ""]);
 }
 

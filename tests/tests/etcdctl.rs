@@ -1,7 +1,6 @@
-//! Our etcdctl against Go's 3.7.5, line by line: standard output, standard error and exit code are equal, ids, clocks
-//! and durations aside. Needs `OXETCD_REFERENCE`.
+//! Compares etcdctl with Go etcdctl 3.7.5. Stdout, stderr and the exit code must match, except for IDs, timestamps and durations. Requires `OXETCD_REFERENCE`.
 //!
-//! Each tool has a server of its own, so that lines that change something find the same state; both servers are ours.
+//! Each tool has its own oxetcd server, so that mutating commands start from the same state.
 
 mod dialing;
 mod tools;
@@ -19,7 +18,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use tools::{HINT, Running, SIGPIPE, Said, ask, our_etcdctl, our_etcdutl, plain, unread, until, words};
 
-/// One tool and the server it asks.
+/// An etcdctl binary with its own server.
 struct Side {
     program: PathBuf,
     server: Server,
@@ -74,7 +73,7 @@ impl Sides {
         lines.iter().for_each(|line| self.compare(line, "", &[]));
     }
 
-    /// For answers with bytes, sizes and indexes that belong to one server: both tools ask the same.
+    /// Runs both tools against the same server, for output with server-specific bytes, sizes or indexes.
     fn compare_on_one_server(&mut self, line: &str) {
         let endpoint = self.ours.server.client_address();
         let arguments = words(&format!("--endpoints={endpoint} {line}"));
@@ -86,7 +85,7 @@ impl Sides {
         self.equal += 1;
     }
 
-    /// The same up to the end of the usage line: flags are explained in our own words.
+    /// Compares usage errors only up to the usage line, because the flag descriptions may differ from Go's.
     fn misuses(&mut self, lines: &[&str]) {
         for line in lines {
             let head =
@@ -269,12 +268,12 @@ fn leases() {
         "lease keep-alive 1234",
         "lease grant -- -5",
     ]);
-    // Ids differ: each side goes on with its own.
+    // Lease IDs differ between the servers, so each tool uses its own.
     let ids: Vec<String> = [&sides.go, &sides.ours]
         .map(|side| {
             let arguments = words(&format!("--endpoints={} lease grant 1000", side.server.client_address()));
             let said = ask(&side.program, side.folder.path(), &[], &arguments, b"");
-            said.out.split(' ').nth(1).expect("lease ID granted …").to_owned()
+            said.out.split(' ').nth(1).expect("no lease ID in the output").to_owned()
         })
         .to_vec();
     for line in [
@@ -435,10 +434,10 @@ fn words_flags_and_variables() {
     sides.compare("endpoint health", "", &[endpoint, ("ETCDCTL_CLUSTER", "true")]);
     sides.compare("watch k", "", &[endpoint, ("ETCDCTL_WATCH_KEY", "k")]);
     sides.compare("version", "", &[("ETCDCTL_FOO", "x")]);
-    sides.end("words, flags and variables");
+    sides.end("arguments, flags and environment variables");
 }
 
-/// Changes of users and roles, and what they print in every format.
+/// User and role commands, which are compared in each text output format.
 const ROLES: &[&str] = &[
     "auth status",
     "user list",
@@ -494,7 +493,7 @@ fn users_and_roles() {
     for format in ["simple", "fields", "json", "table"] {
         ROLES.iter().for_each(|line| sides.compare(&format!("-w {format} {line}"), "", &[]));
     }
-    // Bytes hold the ids of one server.
+    // Use one server for protobuf output, because it contains server-specific IDs.
     for line in
         ["role add r", "role grant-permission r write a z", "user add one --no-password", "user grant-role one r"]
     {
@@ -539,7 +538,7 @@ fn authentication_on_and_off() {
     sides.compare("user add scripted --interactive=false", "  secret more\n", &[]);
     sides.compare("user add root --interactive=false", "first\n", &[]);
     sides.compare("user passwd root --interactive=false", "second\n", &[]);
-    // Typed twice. Go's stty complains where there is no terminal.
+    // Interactive prompts read the password twice. Ignore the `stty` errors that Go etcdctl prints without a terminal.
     for (line, typed) in [
         ("user add typed", "same\nsame\n"),
         ("user add other", "same\ndifferent\n"),
@@ -585,7 +584,7 @@ fn authentication_on_and_off() {
     sides.end("authentication");
 }
 
-/// Where ours is meant to differ from 3.7.5 (docs/COMPAT.md).
+/// Covers intentional differences from Go etcdctl 3.7.5 (see docs/COMPAT.md).
 #[test]
 fn what_tutorials_type_works_where_go_refuses_it() {
     let folder = TempDir::new("kinder");
@@ -599,30 +598,30 @@ fn what_tutorials_type_works_where_go_refuses_it() {
     let api = says(&format!("--endpoints={endpoint} get a"), &[("ETCDCTL_API", "3")]);
     assert_eq!((api.code, api.err.as_str()), (Some(0), ""));
     let api = says(&format!("--endpoints={endpoint} get a"), &[("ETCDCTL_API", "2")]);
-    assert!(api.code == Some(0) && api.err.lines().count() == 1 && api.err.contains("the v2 API is gone"), "{api:?}");
+    assert!(api.code == Some(0) && api.err.lines().count() == 1 && api.err.contains("the v2 API has been removed"), "{api:?}");
     let old = says(&format!("--endpoints={endpoint} --cert-file= --key-file= --ca-file=nowhere get a"), &[]);
     assert_eq!(old.code, Some(128), "{old:?}");
-    assert!(old.err.contains("--ca-file is an old name of --cacert") && old.err.contains("open nowhere"), "{old:?}");
-    // It wins over the variable of today's name, which wins over that of the old one.
+    assert!(old.err.contains("--ca-file is a deprecated alias of --cacert") && old.err.contains("open nowhere"), "{old:?}");
+    // Precedence: the legacy flag, then the current environment variable, then the legacy environment variable.
     let old = says("--ca-file=typed get a", &[("ETCDCTL_CACERT", "set"), ("ETCDCTL_CA_FILE", "old")]);
     assert!(old.code == Some(128) && old.err.contains("open typed: "), "{old:?}");
     assert_eq!(old.err.matches("ETCDCTL_CACERT").count(), 1, "{old:?}");
     let old = says("get a", &[("ETCDCTL_CACERT", "set"), ("ETCDCTL_CA_FILE", "old")]);
     assert!(old.code == Some(128) && old.err.contains("open set: "), "{old:?}");
-    assert!(old.err.contains("ETCDCTL_CA_FILE is an old name of ETCDCTL_CACERT"), "{old:?}");
-    // A lock whose key can't be told is given back. (Go's ends with it, and the next waits for a minute.)
+    assert!(old.err.contains("ETCDCTL_CA_FILE is a deprecated alias of ETCDCTL_CACERT"), "{old:?}");
+    // If the lock key cannot be printed, the lock is released. Go etcdctl exits while holding it, which blocks the next client for a minute.
     let lock = says(&format!("--endpoints={endpoint} -w table lock name"), &[]);
     assert_eq!((lock.code, lock.out.as_str()), (Some(4), ""), "{lock:?}");
     let left = says(&format!("--endpoints={endpoint} get name --prefix"), &[]);
-    assert_eq!((left.code, left.out.as_str()), (Some(0), ""), "the lock is there");
-    // A role that is there already is no reason not to switch authentication on.
+    assert_eq!((left.code, left.out.as_str()), (Some(0), ""), "the lock was not released");
+    // `auth enable` succeeds even if the root role already exists.
     for line in ["user add root:x", "role add root", "auth enable"] {
         let done = says(&format!("--endpoints={endpoint} {line}"), &[]);
         assert_eq!(done.code, Some(0), "{line}: {done:?}");
     }
 }
 
-/// Go takes such a variable for zero: a limit of no time at all.
+/// An unparsable environment variable leaves its flag at the default. Go etcdctl uses zero, which makes timeouts expire immediately.
 #[test]
 fn a_variable_that_cant_be_read_leaves_its_flag_as_it_is() {
     let folder = TempDir::new("variables");
@@ -636,31 +635,31 @@ fn a_variable_that_cant_be_read_leaves_its_flag_as_it_is() {
     ] {
         let said = ask(&our_etcdctl(), folder.path(), &[(variable, value)], &line, b"");
         assert_eq!((said.code, said.out.as_str()), (Some(0), "OK\n"), "{said:?}");
-        let (begins, ends) = (format!("Warning: {variable} can't be read ("), format!("); {kept}\n"));
+        let (begins, ends) = (format!("Warning: {variable} is invalid ("), format!("); {kept}\n"));
         assert!(said.err.starts_with(&begins) && said.err.ends_with(&ends), "{said:?}");
         assert_eq!(said.err.lines().count(), 1, "{said:?}");
     }
 }
 
-/// A flag that had several meanings is told by its command.
+/// A removed flag produces a hint with its replacement, which can depend on the command.
 #[test]
 fn old_flags_have_a_hint_of_what_is_typed_today() {
     let folder = TempDir::new("old-flags");
     for (line, hint) in [
-        ("role grant r --path /a --read", "--path is gone; today: etcdctl role grant-permission ROLE "),
-        ("role revoke r --path /a", "--path is gone; today: etcdctl role revoke-permission ROLE KEY"),
-        ("user grant u --roles r", "--roles is gone; today: etcdctl user grant-role USER ROLE"),
-        ("user revoke u --roles r", "--roles is gone; today: etcdctl user revoke-role USER ROLE"),
-        ("defrag --data-dir d", "--data-dir is gone; today: etcdutl defrag --data-dir "),
-        ("--version", "--version is gone; today: etcdctl version"),
-        ("-v", "-v is gone; today: etcdctl version"),
-        ("get a --quorum", "--quorum is gone; today: nothing: "),
-        ("get a --sort", "--sort is gone; today: --order=ASCEND "),
-        ("get a -q", "-q is gone; today: nothing: "),
-        ("watch a --forever", "--forever is gone; today: nothing: "),
-        ("watch a -f", "-f is gone; today: nothing: "),
-        ("watch a -r", "-r is gone; today: --prefix"),
-        ("watch a --after-index 5", "--after-index is gone; today: --rev=REVISION"),
+        ("role grant r --path /a --read", "--path was removed; replacement: etcdctl role grant-permission ROLE "),
+        ("role revoke r --path /a", "--path was removed; replacement: etcdctl role revoke-permission ROLE KEY"),
+        ("user grant u --roles r", "--roles was removed; replacement: etcdctl user grant-role USER ROLE"),
+        ("user revoke u --roles r", "--roles was removed; replacement: etcdctl user revoke-role USER ROLE"),
+        ("defrag --data-dir d", "--data-dir was removed; replacement: etcdutl defrag --data-dir "),
+        ("--version", "--version was removed; replacement: etcdctl version"),
+        ("-v", "-v was removed; replacement: etcdctl version"),
+        ("get a --quorum", "--quorum was removed; replacement: nothing: "),
+        ("get a --sort", "--sort was removed; replacement: --order=ASCEND "),
+        ("get a -q", "-q was removed; replacement: nothing: "),
+        ("watch a --forever", "--forever was removed; replacement: nothing: "),
+        ("watch a -f", "-f was removed; replacement: nothing: "),
+        ("watch a -r", "-r was removed; replacement: --prefix"),
+        ("watch a --after-index 5", "--after-index was removed; replacement: --rev=REVISION"),
     ] {
         let said = ask(&our_etcdctl(), folder.path(), &[], &words(line), b"");
         let last = said.err.lines().last().unwrap_or_default();
@@ -668,7 +667,7 @@ fn old_flags_have_a_hint_of_what_is_typed_today() {
     }
 }
 
-/// What a hint tells to type works as it stands there: with the TLS of the line that failed, under today's names.
+/// A command suggested in a hint can be run as is: it repeats the failed command's TLS flags under their current names.
 #[test]
 fn lines_in_hints_have_the_flags_that_were_typed() {
     let folder = TempDir::new("hinted-lines");
@@ -683,14 +682,14 @@ fn lines_in_hints_have_the_flags_that_were_typed() {
     for (flags, repeated) in
         [("--ca-file=ca.crt", "--cacert=ca.crt"), ("--insecure-skip-tls-verify", "--insecure-skip-tls-verify=true")]
     {
-        // The second one never started.
+        // Adding a third member fails because the second never started.
         let said = says(&format!("{flags} member add third --peer-urls=http://127.0.0.1:8"));
         let line = format!("type etcdctl --endpoints={url} {repeated} check doctor");
         assert!(said.code == Some(1) && said.err.contains(&line), "{said:?}");
     }
 }
 
-/// As with Go's: `etcdctl watch k | head -1` ends with the next event.
+/// As with Go etcdctl, `etcdctl watch k | head -1` exits on SIGPIPE at the next event.
 #[test]
 fn who_prints_to_nobody_ends_by_sigpipe() {
     let folder = TempDir::new("unread");
@@ -706,25 +705,25 @@ fn who_prints_to_nobody_ends_by_sigpipe() {
             assert_eq!(unread(&program, folder.path(), line), Some(SIGPIPE), "{} {line}", program.display());
         }
         let granted = says("lease grant 6").out;
-        let lease = granted.split(' ').nth(1).expect("lease ID granted …");
+        let lease = granted.split(' ').nth(1).expect("no lease ID in the output");
         for line in ["watch k --rev=1", &format!("lease keep-alive {lease}")] {
-            let (reader, writer) = std::io::pipe().expect("a pipe");
+            let (reader, writer) = std::io::pipe().expect("failed to create a pipe");
             let mut command = Command::new(&program);
             command.arg(format!("--endpoints={endpoint}")).args(words(line)).stdout(writer);
-            let mut child = command.spawn().expect("the tool runs");
-            // With this the reader is gone.
-            BufReader::new(reader).lines().next().expect("a line").expect("text");
-            let ended = until("the end of a tool that nobody reads", || {
+            let mut child = command.spawn().expect("failed to run the command");
+            // Read one line, then drop the reader to close the pipe.
+            BufReader::new(reader).lines().next().expect("an expected output line is missing").expect("failed to read UTF-8 text");
+            let ended = until("the tool to exit after its stdout was closed", || {
                 says("put k v");
-                child.try_wait().expect("it is ours")
+                child.try_wait().expect("failed to wait for the process")
             });
             assert_eq!(ended.signal(), Some(SIGPIPE), "{} {line}", program.display());
         }
     }
-    // No reader went away there; what is missing is told.
-    let full = std::fs::File::options().write(true).open("/dev/full").expect("Linux has it");
+    // A write error other than a broken pipe is reported on stderr.
+    let full = std::fs::File::options().write(true).open("/dev/full").expect("failed to open the file");
     let said = Command::new(our_etcdctl()).arg("version").stdout(full).stderr(Stdio::piped()).output();
-    let said = said.expect("the tool runs");
+    let said = said.expect("failed to run the command");
     assert_eq!(said.status.code(), Some(1));
     assert_eq!(text(&said.stderr), "Error: write to standard output: no space left on device\n");
 }
@@ -733,19 +732,19 @@ fn who_prints_to_nobody_ends_by_sigpipe() {
 fn a_snapshot_that_gets_no_name_leaves_nothing_behind() {
     let folder = TempDir::new("snapshot-name");
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    std::fs::create_dir(folder.join("taken")).expect("the test's own folder");
+    std::fs::create_dir(folder.join("taken")).expect("failed to create the directory");
     let line = words(&format!("--endpoints={} snapshot save taken", server.client_address()));
     let said = ask(&our_etcdctl(), folder.path(), &[], &line, b"");
     assert!(said.code == Some(5) && said.err.contains("could not rename taken.part to taken"), "{said:?}");
     assert!(!folder.join("taken.part").exists());
 }
 
-/// `script` gives it a terminal.
+/// Uses `script` to run etcdctl in a pseudo-terminal.
 #[test]
 fn how_much_of_a_snapshot_is_saved_is_shown_on_a_terminal() {
     let folder = TempDir::new("share");
     if Command::new("script").arg("--version").output().is_err() {
-        oxetcd_tests::skipped!("no `script` to make a terminal with");
+        oxetcd_tests::skipped!("`script` is not installed; it is needed to create a pseudo-terminal");
         return;
     }
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
@@ -761,7 +760,7 @@ fn how_much_of_a_snapshot_is_saved_is_shown_on_a_terminal() {
     assert!(states.any(|state| state.contains(" of ") && state.ends_with('%')), "{shown:?}");
 }
 
-/// What runs behind a password ends by Ctrl-C as if nobody had asked for one.
+/// SIGINT still terminates a command after it has prompted for a password.
 #[test]
 fn a_watch_of_who_typed_a_password_can_be_interrupted() {
     let folder = TempDir::new("prompt-watch");
@@ -772,28 +771,28 @@ fn a_watch_of_who_typed_a_password_can_be_interrupted() {
     let mut watch = Running::start(&our_etcdctl(), &endpoint, "--user=root watch k --rev=1");
     watch.types("secret\n");
     assert_eq!(watch.take(4), ["Password: ", "PUT", "k", "v"]);
-    assert_eq!(watch.interrupt(), None, "the signal ends it");
+    assert_eq!(watch.interrupt(), None, "SIGINT should terminate the watch");
 }
 
-/// `script` gives it a terminal, and types Ctrl-C.
+/// Uses `script` to run etcdctl in a pseudo-terminal and sends Ctrl-C at the password prompt.
 #[test]
 fn who_gives_no_password_gets_the_terminal_back_as_it_was() {
     if Command::new("script").arg("--version").output().is_err() {
-        oxetcd_tests::skipped!("no `script` to make a terminal with");
+        oxetcd_tests::skipped!("`script` is not installed; it is needed to create a pseudo-terminal");
         return;
     }
     let line = format!("{} --user=root get k; echo code $?; stty -a", our_etcdctl().display());
     let mut script = Command::new("script");
     script.args(["-qefc", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = script.spawn().expect("it is there");
+    let mut child = script.spawn().expect("failed to run the command");
     let (mut keyboard, screen) = (child.stdin.take().expect("a pipe"), child.stdout.take().expect("a pipe"));
     let (mut screen, mut shown) = (BufReader::new(screen), Vec::new());
-    screen.read_until(b':', &mut shown).expect("it asks");
+    screen.read_until(b':', &mut shown).expect("read failed");
     assert_eq!(text(&shown), "Password:");
-    keyboard.write_all(b"half\x03").expect("it reads");
+    keyboard.write_all(b"half\x03").expect("write failed");
     let mut rest = String::new();
-    screen.read_to_string(&mut rest).expect("text");
-    assert!(child.wait().expect("it is ours").success(), "{rest}");
+    screen.read_to_string(&mut rest).expect("read failed");
+    assert!(child.wait().expect("failed to wait for the process").success(), "{rest}");
     for text in ["code 255", " echo ", "isig icanon "] {
         assert!(rest.contains(text), "no {text:?}: {rest}");
     }
@@ -818,7 +817,7 @@ fn values_of_flags_are_completed_as_by_gos() {
     }
 }
 
-/// What is typed when a shell asks.
+/// Partial command lines for testing shell completion.
 const COMPLETED: [&str; 20] = [
     "get --write-out ''",
     "get --write-out=j",
@@ -842,11 +841,11 @@ const COMPLETED: [&str; 20] = [
     "completion b",
 ];
 
-/// bash hands over words that it has taken apart at `=` and `:`.
+/// The completion script must handle bash splitting `COMP_WORDS` at `=` and `:`.
 #[test]
 fn the_script_for_bash_offers_what_fits() {
     let ours = our_etcdctl();
-    let folder = ours.parent().expect("it lies in a folder").display();
+    let folder = ours.parent().expect("the path has no parent").display();
     for (line, taken_apart, offered) in [
         ("get --write-out=j", "get --write-out = j", "json"),
         ("get -w ''", "get -w ''", "fields json protobuf simple table"),
@@ -923,7 +922,7 @@ fn watches_print_the_same_events() {
         equal += 1;
     }
     let mut both = [&go, &our_etcdctl()].map(|program| Running::start(program, &endpoint, "watch -i"));
-    // The second line's watch asks for what is compacted, and ends alone.
+    // The watch on the second input line starts at a compacted revision. It is canceled without affecting the next watch.
     let lines = "nonsense\nwatch wk --rev=1\nwatch \"w\\x6b\" '--rev=3'\n";
     both.iter_mut().for_each(|watch| watch.types(lines));
     let [theirs, ours] = both.each_mut().map(|watch| watch.take(9));
@@ -950,11 +949,11 @@ fn a_watch_goes_on_after_its_server_came_back() {
     server.kill();
     let server = launch.try_start().unwrap_or_else(|e| panic!("{e}"));
     put("after");
-    assert_eq!(watch.take(3), ["PUT", "k", "after"], "nothing is lost, nothing comes twice");
+    assert_eq!(watch.take(3), ["PUT", "k", "after"], "the watch lost or duplicated an event");
     drop(server);
 }
 
-/// Who comes back has not heard of his leader yet; a client that wants one would take that for the last word.
+/// A restarted follower briefly has no leader. That must not permanently cancel a watch that requires a leader.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_goes_on_after_a_follower_came_back() {
     let folder = TempDir::for_cluster("resume-follower");
@@ -973,12 +972,12 @@ async fn a_watch_goes_on_after_a_follower_came_back() {
     }
 }
 
-/// A stopped process's port still takes connections, in its queue. Whoever trusts that waits for ever.
+/// The kernel still accepts connections for a paused process, so a client must not treat a successful connect as a working endpoint.
 #[test]
 fn an_endpoint_that_never_answers_is_left_for_the_next() {
     let folder = TempDir::new("silent");
-    let silent = TcpListener::bind("127.0.0.1:0").expect("loopback is there");
-    let silent = silent.local_addr().expect("it is bound");
+    let silent = TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
+    let silent = silent.local_addr().expect("the socket has no local address");
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let says = |endpoints: &str, line: &str| {
         ask(&our_etcdctl(), folder.path(), &[], &words(&format!("--endpoints={endpoints} {line}")), b"")
@@ -991,7 +990,7 @@ fn an_endpoint_that_never_answers_is_left_for_the_next() {
     assert!(said.err.contains("error reading server preface: "), "{said:?}");
 }
 
-/// As at Go's members, which hold a request until somebody leads.
+/// As in Go etcd, a member holds a request until a leader is elected or the request times out.
 #[test]
 fn a_command_that_has_time_waits_for_a_leader() {
     let folder = TempDir::for_cluster("patient");
@@ -1003,7 +1002,7 @@ fn a_command_that_has_time_waits_for_a_leader() {
         let line = words(&format!("{endpoint} --command-timeout=200ms {line}"));
         ask(&our_etcdctl(), folder.path(), &[], &line, b"").err
     };
-    until("a member without a leader", || hurried("get k").contains("knows no leader").then_some(()));
+    until("a member without a leader", || hurried("get k").contains("is running but has no leader").then_some(()));
     assert!(hurried("put canceled v").contains("Error: context deadline exceeded"));
     let [put, get] = ["put k v", "get k"].map(|line| {
         let mut command = Command::new(our_etcdctl());
@@ -1018,7 +1017,7 @@ fn a_command_that_has_time_waits_for_a_leader() {
     assert_eq!((said.code, said.out.as_str()), (Some(0), ""));
 }
 
-/// Only the command knows what it has half done: it is never left behind.
+/// `etcdctl lock` always waits for its child command, even after losing the lock, because the command may be partway through its work.
 #[test]
 fn a_locked_command_is_waited_for_and_its_code_counts() {
     let folder = TempDir::new("locked-command");
@@ -1026,9 +1025,9 @@ fn a_locked_command_is_waited_for_and_its_code_counts() {
     let endpoint = server.client_address();
     let says =
         |line: &str| ask(&our_etcdctl(), folder.path(), &[], &words(&format!("--endpoints={endpoint} {line}")), b"");
-    // It says what it holds, and ends with this code when its file is written to.
+    // The child command prints its lock key, then exits with `code` once its FIFO is written to.
     let start = |name: &str, code: u8| {
-        let made = Command::new("mkfifo").arg(folder.join(name)).status().expect("mkfifo runs");
+        let made = Command::new("mkfifo").arg(folder.join(name)).status().expect("failed to run the command");
         assert!(made.success());
         let script = format!("echo held $ETCD_LOCK_KEY; read line < {name}; exit {code}");
         let mut command = Command::new(our_etcdctl());
@@ -1036,7 +1035,7 @@ fn a_locked_command_is_waited_for_and_its_code_counts() {
         command.args(["lock", "--ttl=2", name, "--", "sh", "-c", &script]);
         Program::start(name, command)
     };
-    let go_on = |name: &str| std::fs::write(folder.join(name), "\n").expect("somebody reads");
+    let go_on = |name: &str| std::fs::write(folder.join(name), "\n").expect("failed to write the file");
 
     let lost = start("lost", 7);
     let lease = lost.rest_of("held lost/");
@@ -1054,7 +1053,7 @@ fn a_locked_command_is_waited_for_and_its_code_counts() {
     left.rest_of("held left/");
     server.kill();
     go_on("left");
-    assert_eq!(left.ends().code(), Some(1), "nobody knows whether the lock was given back");
+    assert_eq!(left.ends().code(), Some(1), "etcdctl should fail when it cannot confirm the unlock");
 }
 
 #[test]
@@ -1080,13 +1079,13 @@ fn locks_and_elections_of_both_tools_exclude_each_other() {
     let (go, ours) = (reference.program("3.7", "etcdctl"), our_etcdctl());
     for (first, second) in [(&go, &ours), (&ours, &go)] {
         let mut holder = Running::start(first, &endpoint, "lock name");
-        assert!(holder.next().starts_with("name/"), "the lock's key");
+        assert!(holder.next().starts_with("name/"), "expected the lock key");
         let mut waiter = Running::start(second, &endpoint, "lock name");
-        // The waiter stands in the queue when its key is there.
+        // Wait for the second client's key, which shows that it is queued for the lock.
         let queue = format!("--endpoints={endpoint} get name/ --prefix --keys-only");
         while ask(&go, folder.path(), &[], &words(&queue), b"").out.matches("name/").count() < 2 {}
         assert_eq!(holder.interrupt(), Some(0));
-        assert!(waiter.next().starts_with("name/"), "the lock passed on");
+        assert!(waiter.next().starts_with("name/"), "the waiting client should acquire the lock");
         assert_eq!(waiter.interrupt(), Some(0));
 
         let mut leader = Running::start(first, &endpoint, "elect election one");
@@ -1111,7 +1110,7 @@ fn passwords_are_not_among_the_options_that_are_printed() {
     assert!(said.err.contains("ETCDCTL_USER=root:***\n") && !said.err.contains("planted"), "{said:?}");
 }
 
-/// As clientv3's sessions: a lock for no time would be lost at the first breath.
+/// As in clientv3 sessions, a TTL of 0 selects the 60 s default, because the lock would otherwise expire immediately.
 #[test]
 fn a_lock_for_no_time_lasts_for_a_minute() {
     let folder = TempDir::new("lock-ttl");
@@ -1135,7 +1134,7 @@ fn a_lock_for_no_time_lasts_for_a_minute() {
     }
 }
 
-/// Numbers aside, both tools find the same of the same load, and leave nothing of it.
+/// `check datascale` prints the same text as in Go etcdctl, apart from numbers, and deletes its keys afterwards.
 #[test]
 fn a_scale_check_measures_and_leaves_nothing() {
     let folder = TempDir::new("datascale");
@@ -1153,7 +1152,7 @@ fn a_scale_check_measures_and_leaves_nothing() {
     assert!(found.iter().all(|one| *one == found[0]), "{found:#?}");
 }
 
-/// Whoever has seen enough types Ctrl-C.
+/// `check perf` and `check datascale` delete their keys when interrupted by Ctrl-C.
 #[test]
 fn a_check_that_is_interrupted_leaves_nothing() {
     let folder = TempDir::new("interrupted-check");
@@ -1161,16 +1160,16 @@ fn a_check_that_is_interrupted_leaves_nothing() {
     let endpoint = server.client_address();
     for check in ["check perf --auto-compact --auto-defrag", "check datascale --load=m"] {
         let running = Running::start(&our_etcdctl(), &endpoint, check);
-        until("keys of the check", || (keys(&folder, &endpoint) > 50).then_some(()));
-        assert_eq!(running.interrupt(), Some(130), "{check} has cleaned up, and judges nothing");
+        until("the check to write keys", || (keys(&folder, &endpoint) > 50).then_some(()));
+        assert_eq!(running.interrupt(), Some(130), "{check} should exit with code 130 when interrupted");
         assert_eq!(keys(&folder, &endpoint), 0, "{check}");
     }
 }
 
-/// How many there are.
+/// Returns the number of keys stored at `endpoint`.
 fn keys(folder: &TempDir, endpoint: &str) -> u64 {
     let line = format!("--endpoints={endpoint} get '' --prefix --count-only -w fields");
     let said = ask(&our_etcdctl(), folder.path(), &[], &words(&line), b"");
     let count = said.out.lines().find_map(|line| line.strip_prefix("\"Count\" : "));
-    count.unwrap_or_else(|| panic!("no count: {said:?}")).parse().expect("a number")
+    count.unwrap_or_else(|| panic!("no count: {said:?}")).parse().expect("expected a number")
 }

@@ -1,7 +1,6 @@
-//! Our etcdctl against Go's 3.7.5 on a cluster of three Go members: the commands that look after a cluster print the same
-//! and do the same. Needs `OXETCD_REFERENCE`.
+//! Compares etcdctl's cluster management commands with Go etcdctl 3.7.5 on a three-member Go etcd cluster. Requires `OXETCD_REFERENCE`.
 //!
-//! Both tools ask the same cluster. A line that changes something is run by Go's tool, undone, run by ours, undone.
+//! Both tools use the same cluster, so each mutating command is undone before the other tool runs it.
 
 mod tools;
 
@@ -13,7 +12,7 @@ use serde_json::Value;
 use std::path::PathBuf;
 use tools::{Said, ask, insist, our_etcdctl, plain, until, words};
 
-/// A cluster, the two tools, and how often they agreed.
+/// A cluster shared by both tools, and the number of commands whose outputs matched.
 struct Both {
     reference: Reference,
     cluster: Cluster,
@@ -33,7 +32,7 @@ impl Both {
         let reference = Reference::find()?;
         let folder = TempDir::for_cluster(label);
         let members = folder.join("members");
-        std::fs::create_dir(&members).expect("a folder");
+        std::fs::create_dir(&members).expect("failed to create the directory");
         let cluster = Cluster::found(&reference.program("3.7", "etcd"), &members, 3);
         Some(Both { reference, cluster, folder, dead: free_ports().0, equal: 0 })
     }
@@ -45,7 +44,7 @@ impl Both {
         }
     }
 
-    /// Runs a line. `ALL`, `ONE`, `DEAD`: endpoints; `PEERn`, `IDn`: peer URL and id of member n.
+    /// Runs a command. `ALL`, `ONE` and `DEAD` expand to endpoint flags; `PEERn` and `IDn` expand to the peer URL and ID of member n.
     fn says(&self, tool: Tool, line: &str) -> Said {
         let mut line = line
             .replace("ALL", &format!("--endpoints={}", self.cluster.endpoints()))
@@ -60,7 +59,7 @@ impl Both {
         ask(&self.program(tool), self.folder.path(), &[], &words(&line), b"")
     }
 
-    /// What Go's tool prints; it must succeed.
+    /// Runs a command with Go etcdctl, asserts success and returns its stdout.
     fn go(&self, line: &str) -> String {
         let said = insist(|| self.says(Tool::Go, line));
         assert_eq!(said.code, Some(0), "{line}: {said:?}");
@@ -68,21 +67,21 @@ impl Both {
     }
 
     fn json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.go(&format!("{line} -w json"))).expect("JSON")
+        serde_json::from_str(&self.go(&format!("{line} -w json"))).expect("invalid JSON")
     }
 
-    /// The members that `find` finds.
+    /// Returns the IDs of the members that match the predicate `find`.
     fn members(&self, find: impl Fn(&Value) -> bool) -> Vec<u64> {
         let list = self.json("ONE member list");
         let members = list["members"].as_array().expect("members").iter().filter(|member| find(member));
-        members.map(|member| member["ID"].as_u64().expect("an id")).collect()
+        members.map(|member| member["ID"].as_u64().expect("expected a JSON integer")).collect()
     }
 
     fn id_of(&self, name: &str) -> u64 {
         self.members(|member| member["name"] == name)[0]
     }
 
-    /// The leader, once all members know it.
+    /// Waits until all members report the same leader and returns its ID.
     fn leader(&self) -> u64 {
         until("one leader", || {
             let list = self.json("ALL endpoint status");
@@ -92,16 +91,16 @@ impl Both {
         })
     }
 
-    /// Waits until all members have applied and stored everything: nothing changes from one answer to the next.
+    /// Waits until `endpoint status` stops changing, which indicates that all members have applied and persisted all entries.
     fn wait_for_quiet(&self) {
         let status = || self.go("ALL endpoint status");
-        until("quiet members", || {
+        until("a stable endpoint status", || {
             let seen = [status(), status(), status(), status()];
             seen.windows(2).all(|pair| pair[0] == pair[1]).then_some(())
         });
     }
 
-    /// Both tools print the same about the same cluster, to the byte; clocks and durations aside on standard error.
+    /// Asserts that both tools produce identical output, ignoring timestamps and durations on stderr.
     fn exact(&mut self, line: &str) {
         let [theirs, ours] = [Tool::Go, Tool::Ours].map(|tool| {
             let said = self.says(tool, line);
@@ -111,14 +110,14 @@ impl Both {
         self.equal += 1;
     }
 
-    /// The same but for ids and durations, whatever the order of lines.
+    /// Asserts that both tools produce the same output, ignoring IDs, durations and line order.
     fn alike(&mut self, line: &str) {
         let [theirs, ours] = [Tool::Go, Tool::Ours].map(|tool| sorted(self.says(tool, line)));
         assert_eq!(theirs, ours, "etcdctl {line}");
         self.equal += 1;
     }
 
-    /// Each tool runs its line from the same state, which `prepare` makes.
+    /// Compares a mutating command. For each tool, `prepare` sets up the state and returns the command, and `undo` reverts its effect.
     fn in_turn(&mut self, what: &str, prepare: &mut dyn FnMut(&Both) -> String, undo: &mut dyn FnMut(&Both)) {
         let [theirs, ours] = [Tool::Go, Tool::Ours].map(|tool| {
             let line = prepare(self);
@@ -135,8 +134,7 @@ impl Both {
     }
 }
 
-/// Ids are random, and with them the order of members. A downgrade that is enabled for a moment may have come to pass
-/// before the answer that names the cluster's version.
+/// Masks IDs and sorts lines and members, because random IDs determine their order. Also maps version 3.6 to 3.7, because a downgrade may take effect before the response reports the cluster version.
 fn sorted(said: Said) -> Said {
     let out = plain(&said.out, &[]).replace("3.6", "3.7");
     let mut lines: Vec<String> = out.lines().map(sorted_members).collect();
@@ -234,10 +232,10 @@ fn leaders_and_downgrades() {
     both.end("leaders and downgrades");
 }
 
-/// Waits until no downgrade is on its way any more: one that was ended may have taken effect already.
+/// Cancels a downgrade and waits for the cluster version to return to 3.7, because the downgrade may already have lowered it.
 fn settled(both: &Both) {
     both.go("ONE downgrade cancel");
-    until("the cluster's version", || both.go("ONE downgrade cancel").contains("cluster version 3.7").then_some(()));
+    until("the cluster version to return to 3.7", || both.go("ONE downgrade cancel").contains("cluster version 3.7").then_some(()));
 }
 
 fn downgrades(both: &mut Both) {
@@ -276,12 +274,12 @@ fn leaders(both: &mut Both) {
         let status = both.json(&format!("--endpoints={address} endpoint status"));
         status[0]["Status"]["header"]["member_id"] != leader
     });
-    let follower = follower.expect("two members follow");
+    let follower = follower.expect("no follower found");
     both.exact(&format!("--endpoints={follower} move-leader {leader:x}"));
     both.exact(&format!("--endpoints={follower} move-leader 1234"));
 }
 
-/// Peer URLs that were never used: a member's id is made of its URL and the second.
+/// Generates unique peer URLs. A member ID is derived from the URL and the current second, so reusing a URL could repeat an ID.
 struct Urls(u16);
 
 impl Urls {
@@ -300,7 +298,7 @@ fn remove_unstarted(both: &Both) {
 
 /// Waits until the members have been connected long enough for the cluster to be changed.
 fn wait_until_changeable(both: &Both, urls: &mut Urls) {
-    until("a cluster that can be changed", || {
+    until("the cluster to accept membership changes", || {
         let said = both.says(Tool::Go, &format!("ALL member add probe --peer-urls={}", urls.next()));
         assert!(said.code == Some(0) || said.err.contains("etcdserver: unhealthy cluster"), "{said:?}");
         said.code.filter(|code| *code == 0)
@@ -330,7 +328,7 @@ fn members_come_and_go() {
     ] {
         both.exact(line);
     }
-    // These reach the server, whose address stands in the log line of the attempt: one endpoint, one address.
+    // Use a single endpoint, because these commands fail on the server and the client logs that server's address.
     for line in [
         "ONE member add x --peer-urls=PEER1",
         "ONE member add x --learner --peer-urls=PEER2",
@@ -350,12 +348,12 @@ fn members_come_and_go() {
     }
     additions(&mut both, &mut urls);
     removals(&mut both, &mut urls);
-    both.end("members come and go");
+    both.end("membership commands");
 }
 
 fn additions(both: &mut Both, urls: &mut Urls) {
     for line in ["", "--learner", "-w json", "--learner -w json", "--hex -w json", "-w fields", "-w table"] {
-        // The tools can't add the same URL within one second, so it is masked, not repeated.
+        // Give each tool its own URL and mask it in the output, because the same URL cannot be added twice within one second.
         let [theirs, ours] = [Tool::Go, Tool::Ours].map(|tool| {
             let url = urls.next();
             let said = both.says(tool, &format!("ONE member add 'm 4' --peer-urls={url},{url}0 {line}"));
@@ -398,9 +396,9 @@ fn learner(both: &Both, n: usize) -> Learner {
     let launch = Launch::new(&both.reference.program("3.7", "etcd"), &both.folder.join(&format!("learner{n}")));
     let add = format!("ALL member add learner --learner --peer-urls={}", launch.peer_url());
     let added = both.go(&add);
-    // As its user would, from what `member add` printed.
+    // Configure the learner from the environment variables that `member add` printed, as a user would.
     let given = |name: &str| {
-        let line = added.lines().find_map(|line| line.strip_prefix(&format!("{name}="))).expect("a variable");
+        let line = added.lines().find_map(|line| line.strip_prefix(&format!("{name}="))).expect("member add did not print the variable");
         line.trim_matches('"').to_owned()
     };
     let flags = [
@@ -422,7 +420,7 @@ fn learners_are_promoted() {
             let learner = learner(&both, n);
             let names = [(learner.server.client_url(), "CLIENT"), (learner.server.launch().peer_url(), "PEER")];
             let line = format!("ONE member promote {:x} -w {format}", learner.id);
-            // It catches up with the leader while it is asked.
+            // Retry the promotion until the learner has caught up with the leader.
             let said = until("a learner in sync", || {
                 Some(both.says(tool, &line)).filter(|said| !said.err.contains("in sync with leader"))
             });

@@ -1,5 +1,4 @@
-//! `make-mirror` of our etcdctl and of Go's 3.7.5: from one cluster of three Go members to a server of its own each, with
-//! the same keys, values and revisions there afterwards. Needs `OXETCD_REFERENCE`.
+//! Compares `make-mirror` with Go etcdctl 3.7.5. Each tool mirrors one three-member Go etcd cluster to its own server, and both must end up with the same keys, values and revisions. Requires `OXETCD_REFERENCE`.
 
 mod tools;
 
@@ -10,7 +9,7 @@ use oxetcd_tests::temp::TempDir;
 use std::path::PathBuf;
 use tools::{Running, Said, ask, insist, our_etcdctl, plain, until, words};
 
-/// One tool and the server it copies to.
+/// An etcdctl binary and the server that it mirrors to.
 struct Side {
     tool: PathBuf,
     destination: Server,
@@ -29,7 +28,7 @@ impl Mirrors {
         let folder = TempDir::for_cluster("mirror");
         let go = reference.program("3.7", "etcdctl");
         let members = folder.join("members");
-        std::fs::create_dir(&members).expect("a folder");
+        std::fs::create_dir(&members).expect("failed to create the directory");
         let source = Cluster::found(&reference.program("3.7", "etcd"), &members, 3);
         let side = |tool: PathBuf, name: &str| Side {
             tool,
@@ -39,7 +38,7 @@ impl Mirrors {
         Some(Mirrors { sides, source, go, folder })
     }
 
-    /// What Go's tool says at this endpoint.
+    /// Runs Go etcdctl against `endpoint`, asserts success and returns its stdout.
     fn at(&self, endpoint: &str, line: &str, input: &str) -> String {
         let line = format!("--endpoints={endpoint} {line}");
         let said = insist(|| ask(&self.go, self.folder.path(), &[], &words(&line), input.as_bytes()));
@@ -47,12 +46,12 @@ impl Mirrors {
         said.out
     }
 
-    /// Changes the source.
+    /// Runs mutating commands against the source cluster.
     fn change(&self, lines: &[&str]) {
         lines.iter().for_each(|line| drop(self.at(&self.source.endpoints(), line, "")));
     }
 
-    /// All keys of a destination with their revisions.
+    /// Returns all keys of a destination server, with values and revisions, as JSON.
     fn copied(&self, side: &Side) -> String {
         plain(&self.at(&side.destination.client_address(), "get '' --prefix -w json", ""), &[])
     }
@@ -65,13 +64,12 @@ impl Mirrors {
         }
     }
 
-    /// Lets both tools copy, changes the source meanwhile, and compares. `first` and `last`: keys at the destination
-    /// when what was there, and what changed, is copied.
+    /// Runs both mirrors, applies `changes` to the source and compares the destinations. The destination key `first` marks the end of the initial sync, and `last` marks the final change.
     fn compare(&self, flags: &str, first: Option<&str>, changes: &[&str], last: &str) {
         self.compare_lines([flags, flags], first, changes, last);
     }
 
-    /// The same with other flags for Go's tool, which stand first, than for ours.
+    /// Like `compare`, but with separate flags for Go etcdctl (first) and oxetcd's etcdctl (second).
     fn compare_lines(&self, flags: [&str; 2], first: Option<&str>, changes: &[&str], last: &str) {
         let source = self.source.endpoints();
         let running = [0, 1].map(|n| {
@@ -85,14 +83,14 @@ impl Mirrors {
         let [theirs, ours] = self.sides.each_ref().map(|side| self.copied(side));
         assert!(ours.contains("\"kvs\""), "{ours}");
         assert_eq!(theirs, ours, "make-mirror {flags:?}");
-        // Both die of the signal.
+        // SIGINT kills both tools, so neither has an exit code.
         assert_eq!(running.map(Running::interrupt), [None, None], "make-mirror {flags:?}");
         for side in &self.sides {
             self.at(&side.destination.client_address(), "del '' --prefix", "");
         }
     }
 
-    /// Lines that fail print the same.
+    /// Asserts that a command fails with the same output from both tools.
     fn failing(&self, line: &str) {
         let [theirs, ours] = self.sides.each_ref().map(|side| {
             let endpoint = side.destination.client_address();
@@ -113,14 +111,14 @@ fn copies_what_go_copies() {
         mirrors.at(&mirrors.source.endpoints(), "txn", &format!("\n{}\n\n\n", part.join("\n")));
     }
     mirrors.change(&["put a/1 one", "put a/2 two", "put a/a/3 three", "put b x"]);
-    // Three pages of keys, then changes.
+    // The initial sync spans three pages of keys and is followed by live changes.
     mirrors.compare("", Some("bulk/2099"), &["put a/4 four", "del a/1", "put a/2 again", "put z last"], "z");
 
     let revision = mirrors.at(&mirrors.source.endpoints(), "get b -w fields", "");
     let revision =
-        revision.lines().find_map(|line| line.strip_prefix("\"Revision\" : ")).expect("a revision").to_owned();
+        revision.lines().find_map(|line| line.strip_prefix("\"Revision\" : ")).expect("no revision in the output").to_owned();
     let mut equal = 1;
-    // At the end the key a/end… is put, which no earlier round has.
+    // Each round ends by writing a unique marker key, `a/end<n>`.
     for (flags, first, last) in [
         ("--prefix a/", Some("a/a/3"), "a/end"),
         ("--prefix a/ --dest-prefix b/", Some("b/a/3"), "b/end"),
@@ -142,7 +140,7 @@ fn copies_what_go_copies() {
         mirrors.compare(&flags, first, &changes, &format!("{last}{equal}"));
         equal += 1;
     }
-    // Go's forgets the prefix here, unless it is told what it has to be.
+    // With `--rev`, Go etcdctl drops the prefix unless `--dest-prefix` is given explicitly.
     let plain = format!("--rev={revision} --prefix a/");
     let told = format!("{plain} --dest-prefix a/");
     mirrors.compare_lines([&told, &plain], None, &["put a/last x"], "a/last");
@@ -152,7 +150,7 @@ fn copies_what_go_copies() {
 }
 
 impl Mirrors {
-    /// As [`Mirrors::compare`], with one transaction at the source.
+    /// Like [`Mirrors::compare`], but changes the source in a single transaction.
     fn compare_txn(&self, flags: &str, first: &str, txn: &str, last: &str) {
         self.change(&[&format!("del {last}")]);
         let source = self.source.endpoints();
@@ -189,5 +187,5 @@ fn fails_as_go_fails() {
         "-w foo make-mirror DESTINATION",
     ];
     lines.iter().for_each(|line| mirrors.failing(line));
-    println!("make-mirror: {} equal refusals", lines.len());
+    println!("make-mirror: {} identical errors", lines.len());
 }

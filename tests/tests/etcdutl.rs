@@ -1,5 +1,4 @@
-//! Our etcdutl against Go's 3.7.5 on the same files: what it prints, and what servers of both kinds find in what it
-//! restores. Needs `OXETCD_REFERENCE`, but for the damaged files.
+//! Compares etcdutl with Go etcdutl 3.7.5 on the same files, covering its output and the data that both servers serve after a restore. The comparisons require `OXETCD_REFERENCE`; the corruption tests do not.
 
 mod tools;
 
@@ -10,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 use tools::{HINT, SIGPIPE, Said, ask, our_etcdctl, our_etcdutl, told, unread, without_hints, words};
 
-/// A server with a past: puts, deletes, a lease, a compaction; its snapshot stands in `image.db`.
+/// Runs puts, deletes, a lease grant and a compaction on a server, then saves a database snapshot to `image.db`.
 fn snapshot(folder: &TempDir) {
     let server = Launch::new(&our_etcd(), &folder.join("source")).start();
     let endpoint = server.client_address();
@@ -23,7 +22,7 @@ fn snapshot(folder: &TempDir) {
         says(&format!("put key{} value{n}", n % 13));
     }
     let granted = says("lease grant 1000");
-    let lease = granted.split(' ').nth(1).expect("lease ID granted …");
+    let lease = granted.split(' ').nth(1).expect("no lease ID in the output");
     says(&format!("put leased x --lease={lease}"));
     says("del key3");
     says("compaction 21 --physical");
@@ -32,14 +31,14 @@ fn snapshot(folder: &TempDir) {
     says("snapshot save image.db");
 }
 
-/// Both tools on copies of the same files. Answers their folders.
+/// Runs a command with both tools, each on its own copy of the files. Returns their directories and outputs, Go's first.
 fn both(reference: &Reference, source: &TempDir, line: &str) -> ([TempDir; 2], [Said; 2]) {
     let folders = [TempDir::new("utl-go"), TempDir::new("utl-ours")];
     let programs = [reference.program("3.7", "etcdutl"), our_etcdutl()];
     let said = [0, 1].map(|i| {
         for file in ["image.db", "bare.db", "bad.db"] {
             if source.join(file).exists() {
-                std::fs::copy(source.join(file), folders[i].join(file)).expect("a copy");
+                std::fs::copy(source.join(file), folders[i].join(file)).expect("failed to copy the file");
             }
         }
         told(ask(&programs[i], folders[i].path(), &[], &words(line), b""))
@@ -52,9 +51,9 @@ fn prints_what_go_prints() {
     let Some(reference) = Reference::find() else { return };
     let source = TempDir::new("utl");
     snapshot(&source);
-    let image = std::fs::read(source.join("image.db")).expect("a snapshot");
-    std::fs::write(source.join("bare.db"), &image[..image.len() - 32]).expect("a file");
-    std::fs::write(source.join("bad.db"), [&image[..9000], &[1], &image[9001..]].concat()).expect("a file");
+    let image = std::fs::read(source.join("image.db")).expect("failed to read the file");
+    std::fs::write(source.join("bare.db"), &image[..image.len() - 32]).expect("failed to write the file");
+    std::fs::write(source.join("bad.db"), [&image[..9000], &[1], &image[9001..]].concat()).expect("failed to write the file");
     let mut equal = 0;
     for line in [
         "snapshot status",
@@ -125,7 +124,7 @@ fn restores_what_both_servers_start_from() {
         );
         let (folders, [theirs, ours]) = both(&reference, &source, &line);
         assert_eq!(theirs, ours, "etcdutl {line}");
-        // The same buckets with the same bytes in them.
+        // Equal hashes mean that both restored backends have identical buckets.
         let hash = |folder: &TempDir| {
             let db = folder.join("restored/member/snap/db");
             ask(
@@ -142,7 +141,7 @@ fn restores_what_both_servers_start_from() {
         for (folder, who) in folders.iter().zip(["go", "ours"]) {
             for server in [our_etcd(), reference.program("3.7", "etcd")] {
                 let data = folder.join(&format!("served-{}", found.len()));
-                copy_dir(&folder.join("restored"), &data).expect("a copy");
+                copy_dir(&folder.join("restored"), &data).expect("failed to copy the directory");
                 let mut launch = launch.clone().with_binary(&server);
                 launch.data_dir = data;
                 let running = launch.try_start().unwrap_or_else(|e| panic!("restored by {who}: {e}"));
@@ -153,7 +152,7 @@ fn restores_what_both_servers_start_from() {
     }
 }
 
-/// Keys, ids and revision as a client sees them.
+/// Returns the server's keys, member IDs and revision as printed by etcdctl.
 fn state(endpoint: &str, folder: &Path) -> Vec<String> {
     ["get --prefix key", "get leased", "member list", "get last -w json", "put more x", "get more -w json"]
         .map(|line| {
@@ -165,7 +164,7 @@ fn state(endpoint: &str, folder: &Path) -> Vec<String> {
         .to_vec()
 }
 
-/// Names below a folder, with the size of the logs.
+/// Returns the sorted paths under a directory, each with its permission bits.
 fn files(folder: &Path) -> Vec<String> {
     let find = run(Command::new("find").current_dir(folder).args([".", "-printf", "%p %m\n"]));
     let mut names: Vec<String> = text(&find.stdout).lines().map(str::to_owned).collect();
@@ -181,7 +180,7 @@ fn defragments_what_go_reads() {
     let go = reference.program("3.7", "etcdutl");
     let hash = || ask(&our_etcdutl(), source.path(), &[], &words("hashkv source/member/snap/db"), b"").out;
     let before = hash();
-    let size = || std::fs::metadata(source.join("source/member/snap/db")).expect("a database").len();
+    let size = || std::fs::metadata(source.join("source/member/snap/db")).expect("failed to stat the file").len();
     let size_before = size();
     let said = ask(&our_etcdutl(), source.path(), &[], &words("defrag --data-dir source"), b"");
     assert!(said.code == Some(0) && said.err.contains("finished defragmenting directory"), "{said:?}");
@@ -192,12 +191,12 @@ fn defragments_what_go_reads() {
     assert_eq!(status.code, Some(0), "{status:?}");
 }
 
-/// Nothing panics, nothing is left behind, and each refusal says what is wrong.
+/// Corrupted database snapshots produce an error message instead of a panic, and a failed restore creates no files.
 #[test]
 fn damaged_files_are_refused_with_a_reason() {
     let source = TempDir::new("utl-damage");
     snapshot(&source);
-    let image = std::fs::read(source.join("image.db")).expect("a snapshot");
+    let image = std::fs::read(source.join("image.db")).expect("failed to read the file");
     let damaged = source.join("damaged.db");
     let mut refused = 0;
     for step in 0..60 {
@@ -208,7 +207,7 @@ fn damaged_files_are_refused_with_a_reason() {
             1 => bytes[at..].iter_mut().take(64).for_each(|b| *b = 0xff),
             _ => bytes[at..].iter_mut().take(4096).for_each(|b| *b = 0),
         }
-        std::fs::write(&damaged, &bytes).expect("a file");
+        std::fs::write(&damaged, &bytes).expect("failed to write the file");
         for line in [
             "snapshot status damaged.db",
             "hashkv damaged.db",
@@ -221,7 +220,7 @@ fn damaged_files_are_refused_with_a_reason() {
         }
     }
     assert!(refused > 20, "{refused}");
-    // With the checksum, every damage is found, and nothing is made.
+    // With checksum verification enabled, the restore detects the corruption and creates no data directory.
     let said = ask(&our_etcdutl(), source.path(), &[], &words("snapshot restore damaged.db --data-dir out"), b"");
     assert!(said.code == Some(1) && said.err.contains("expected sha256"), "{said:?}");
     assert!(!source.join("out").exists());
@@ -231,9 +230,9 @@ fn damaged_files_are_refused_with_a_reason() {
 fn snapshot_status_refuses_what_restore_refuses() {
     let source = TempDir::new("utl-checksum");
     snapshot(&source);
-    let image = std::fs::read(source.join("image.db")).expect("a snapshot");
+    let image = std::fs::read(source.join("image.db")).expect("failed to read the file");
     let run = |command: &str, bytes: &[u8]| {
-        std::fs::write(source.join("backup.db"), bytes).expect("a file");
+        std::fs::write(source.join("backup.db"), bytes).expect("failed to write the file");
         ask(&our_etcdutl(), source.path(), &[], &words(&format!("{command} backup.db")), b"")
     };
     let intact = run("snapshot status", &image);
@@ -259,21 +258,21 @@ fn errors_about_a_database_name_its_path() {
     let source = TempDir::new("utl-paths");
     snapshot(&source);
     let db = source.join("source/member/snap/db");
-    let mut bytes = std::fs::read(&db).expect("a database");
+    let mut bytes = std::fs::read(&db).expect("failed to read the file");
     // Keeps the two meta pages, so that the file opens and its first page read fails.
-    let page_size = u32::from_le_bytes(bytes[24..28].try_into().expect("four bytes")) as usize;
+    let page_size = u32::from_le_bytes(bytes[24..28].try_into().expect("the slice has four bytes")) as usize;
     bytes[2 * page_size..].fill(0xff);
-    std::fs::write(&db, bytes).expect("a file");
+    std::fs::write(&db, bytes).expect("failed to write the file");
     for line in ["hashkv source/member/snap/db", "defrag --data-dir source"] {
         let said = ask(&our_etcdutl(), source.path(), &[], &words(line), b"");
         assert!(said.code == Some(1) && said.err.contains("source/member/snap/db"), "{line}: {said:?}");
     }
-    let refusal = Launch::new(&our_etcd(), &source.join("source")).try_start().expect_err("the database is damaged");
+    let refusal = Launch::new(&our_etcd(), &source.join("source")).try_start().expect_err("starting with a corrupted backend should fail");
     let fatal = refusal.log.lines().find(|line| line.contains("\"fatal\"")).unwrap_or_default();
     assert!(fatal.contains("source/member/snap/db"), "{refusal}");
 }
 
-/// Go repeats the error behind its usage, which is in our words here.
+/// Compares only the first and last lines of stderr. Both hold the error; the usage text between them may differ from Go's.
 #[test]
 fn misuse_is_told_as_go_tells_it() {
     let Some(reference) = Reference::find() else { return };
@@ -308,7 +307,7 @@ fn misuse_is_told_as_go_tells_it() {
         assert_eq!(theirs, ours, "etcdutl {line}");
         equal += 1;
     }
-    println!("etcdutl: {equal} equal misuses");
+    println!("etcdutl: {equal} identical usage errors");
 }
 
 #[test]
@@ -316,10 +315,10 @@ fn who_backed_up_with_etcdutl_is_told_what_to_type_today() {
     let folder = TempDir::new("utl-backup");
     let said = ask(&our_etcdutl(), folder.path(), &[], &words("backup --data-dir a --backup-dir b"), b"");
     let last = said.err.lines().last().unwrap_or_default();
-    assert!(last.starts_with(&format!("{HINT}backup is gone; today: etcdctl snapshot save FILE")), "{said:?}");
+    assert!(last.starts_with(&format!("{HINT}backup was removed; replacement: etcdctl snapshot save FILE")), "{said:?}");
 }
 
-/// As Go's tools do, and in each way that there is to print.
+/// Like Go's tools, every tool exits on SIGPIPE when its output is closed. The commands cover each output path.
 #[test]
 fn who_prints_to_nobody_ends_by_sigpipe() {
     let source = TempDir::new("utl-unread");
@@ -351,7 +350,7 @@ fn who_prints_to_nobody_ends_by_sigpipe() {
     }
 }
 
-/// Go waits for ever, or ends with a trace of its stack.
+/// A locked database produces a clear error. Go etcdutl hangs or prints a stack trace instead.
 #[test]
 fn files_of_a_running_server_are_refused() {
     let folder = TempDir::new("utl-locked");
@@ -366,7 +365,7 @@ fn files_of_a_running_server_are_refused() {
         "auth reset-root --data-dir data --disable",
     ] {
         let said = ask(&our_etcdutl(), folder.path(), &[], &words(&format!("{line} --timeout=50ms")), b"");
-        let text = "timeout: data/member/snap/db is locked, so a server has it open; stop the server";
+        let text = "timeout: data/member/snap/db is locked, probably by a running server; stop the server";
         assert!(said.code == Some(1) && said.out.is_empty() && said.err.contains(text), "{line}: {said:?}");
     }
     server.stop();

@@ -1,5 +1,4 @@
-//! `etcdutl bbolt` and `etcd-dump-db` against Go's tools, on databases that Go's server and ours wrote, whole and damaged.
-//! Needs `OXETCD_REFERENCE`.
+//! Compares `etcdutl bbolt` and `etcd-dump-db` with Go's tools on intact and corrupted databases written by both servers. Requires `OXETCD_REFERENCE`.
 
 mod tools;
 
@@ -9,7 +8,7 @@ use oxetcd_tests::temp::{TempDir, copy_dir};
 use std::path::{Path, PathBuf};
 use tools::{Said, ask, our_etcdctl, our_etcdutl, words};
 
-/// What a server with a past left in `data`; its database is copied to `db`.
+/// Populates a server and stops it. The returned directory has its data directory in `data` and a copy of its backend in `db`.
 fn past(label: &str, server: &Path) -> TempDir {
     let folder = TempDir::new(label);
     let launch = Launch::new(server, &folder.join("data"));
@@ -20,7 +19,7 @@ fn past(label: &str, server: &Path) -> TempDir {
         assert_eq!(said.code, Some(0), "{line}: {said:?}");
     };
     (0..30).for_each(|n| says(&format!("put key{} value{n}", n % 7)));
-    // A few leaves with some keys each.
+    // Fill several leaf pages with a few keys each.
     (0..14).for_each(|n| says(&format!("put wide{n} {}", "x".repeat(900))));
     says(&format!("put large {}", "0123456789abcdef".repeat(900)));
     for line in [
@@ -39,11 +38,11 @@ fn past(label: &str, server: &Path) -> TempDir {
         says(line);
     }
     server.stop();
-    std::fs::copy(folder.join("data/member/snap/db"), folder.join("db")).expect("a database");
+    std::fs::copy(folder.join("data/member/snap/db"), folder.join("db")).expect("failed to copy the file");
     folder
 }
 
-/// Both servers' files, and Go's tools.
+/// Returns Go's tools and two fixtures, one written by Go etcd and one by oxetcd.
 fn pasts() -> Option<(Reference, Vec<TempDir>)> {
     let reference = Reference::find()?;
     let pasts = vec![past("bbolt-go", &reference.program("3.7", "etcd")), past("bbolt-ours", &our_etcd())];
@@ -54,9 +53,9 @@ fn run(program: &Path, folder: &TempDir, line: &str) -> Said {
     ask(program, folder.path(), &[], &words(line), b"")
 }
 
-/// What matters of an answer: code, standard output, and the first line of the other.
+/// Returns the parts of the output that are compared: exit code, stdout and the first line of stderr.
 fn head(said: &Said) -> (Option<i32>, String, String) {
-    // The reference is of a time when this was misspelled.
+    // Correct a typo in the output of the reference `bbolt` version.
     let out = said.out.replace("Prining", "Printing");
     (said.code, out, said.err.lines().next().unwrap_or_default().replace("clear-page-element ", "clear-page-elements "))
 }
@@ -109,7 +108,7 @@ fn bbolt_says_what_gos_says() {
             lines.push(format!("get db meta term --format {format}"));
             lines.push(format!("page db --all --format-value {format}"));
         }
-        // What stands on a free page is of the past and leads anywhere: how much of it each tool tells is its own affair.
+        // Skip `check --from-page` on free pages. They hold stale data with dangling references, so the tools may report different errors.
         let pages = run(&go, folder, "pages db").out;
         let is_free = |page: u32| {
             let mut rows = pages.lines().map(|row| row.split_whitespace().collect::<Vec<_>>());
@@ -126,7 +125,7 @@ fn bbolt_says_what_gos_says() {
         for line in lines {
             let theirs = run(&go, folder, &line);
             let ours = run(&our_etcdutl(), folder, &format!("bbolt {line}"));
-            // In the midst of a larger page, Go can't go on.
+            // Go's `bbolt` panics on a page ID that points into another page's overflow.
             if theirs.out.starts_with("panic: assertion failed: Page expected to be") {
                 assert!(ours.code == theirs.code && ours.out.contains("unexpected Page id"), "bbolt {line}: {ours:?}");
                 continue;
@@ -138,19 +137,19 @@ fn bbolt_says_what_gos_says() {
     println!("bbolt: {equal} equal command lines");
 }
 
-/// The page that a line names.
+/// Returns the `--pageId` argument of a command, or "0" if it has none.
 fn page_of(line: &str) -> &str {
     line.split("--pageId ").nth(1).and_then(|rest| rest.split(' ').next()).unwrap_or("0")
 }
 
-/// Each operation writes the same copy, and leaves the source as it was.
+/// Each surgery command writes the same output file as Go's `bbolt` and leaves the source file unchanged.
 #[test]
 fn surgery_cuts_where_gos_cuts() {
     let Some((reference, pasts)) = pasts() else { return };
     let go = reference.tool("bbolt");
     let mut equal = 0;
     for folder in &pasts {
-        let source = std::fs::read(folder.join("db")).expect("a database");
+        let source = std::fs::read(folder.join("db")).expect("failed to read the file");
         let mut lines: Vec<String> = [
             "revert-meta-page db",
             "copy-page db --from-page 4 --to-page 5",
@@ -186,8 +185,8 @@ fn surgery_cuts_where_gos_cuts() {
             ];
             assert_eq!(head(&said[0]), head(&said[1]), "bbolt surgery {line}");
             if said[0].code == Some(0) {
-                let [theirs, ours] = [theirs, ours].map(|path| std::fs::read(path).expect("a copy"));
-                // Where the last elements go, Go leaves the others' bytes where they were.
+                let [theirs, ours] = [theirs, ours].map(|path| std::fs::read(path).expect("failed to read the file"));
+                // When trailing elements are cleared, Go's `bbolt` does not repack the page, so compare decoded pages instead of bytes.
                 let shown = |copy: &str| run(&go, folder, &format!("page {copy} {}", page_of(&line))).out;
                 let alike =
                     theirs == ours || line.starts_with("clear-page-elements") && shown("copy-go") == shown("copy-ours");
@@ -195,21 +194,21 @@ fn surgery_cuts_where_gos_cuts() {
             }
             equal += 1;
         }
-        // Nothing is written over.
-        std::fs::write(folder.join("taken"), "somebody's").expect("the test's own folder");
+        // An existing output file is never overwritten.
+        std::fs::write(folder.join("taken"), "existing").expect("failed to write the file");
         for output in ["db", "taken"] {
             let line = format!("surgery freelist abandon db --output {output}");
             let said = [run(&go, folder, &line), run(&our_etcdutl(), folder, &format!("bbolt {line}"))];
             assert_eq!(head(&said[0]), head(&said[1]), "bbolt {line}");
             assert!(said[1].code == Some(1) && said[1].err.contains("already exists"), "{said:?}");
         }
-        assert!(std::fs::read(folder.join("db")).expect("a database") == source, "the source changed");
-        assert_eq!(std::fs::read(folder.join("taken")).expect("a file"), b"somebody's");
+        assert!(std::fs::read(folder.join("db")).expect("failed to read the file") == source, "the source changed");
+        assert_eq!(std::fs::read(folder.join("taken")).expect("failed to read the file"), b"existing");
     }
     println!("bbolt surgery: {equal} equal command lines");
 }
 
-/// What has no counterpart to the byte: Go's tools take what ours wrote.
+/// For commands whose output file is not byte-identical to Go's, checks that Go's `bbolt` accepts the file.
 #[test]
 fn go_reads_what_ours_rebuilds_compacts_and_cuts() {
     let Some((reference, pasts)) = pasts() else { return };
@@ -234,18 +233,18 @@ fn go_reads_what_ours_rebuilds_compacts_and_cuts() {
         assert_eq!(succeeds(&go, "keys small key -f hex"), succeeds(&go, "keys db key -f hex"));
         let again = run(&ours, folder, "bbolt compact -o small db");
         assert!(again.code == Some(1) && again.err.contains("bucket already exists"), "{again:?}");
-        std::fs::write(folder.join("empty"), "").expect("a writable directory");
+        std::fs::write(folder.join("empty"), "").expect("failed to write the file");
         succeeds(&ours, "bbolt compact -o empty db");
         assert_eq!(succeeds(&go, "check empty"), "OK\n");
         assert_eq!(succeeds(&go, "keys empty key -f hex"), succeeds(&go, "keys db key -f hex"));
 
-        // The last elements of a page go: Go leaves the others' bytes where they were.
+        // Clear a page's trailing elements. Compare the decoded pages, because Go's `bbolt` does not repack the remaining elements.
         let leaf = succeeds(&go, "pages db");
         let leaf = leaf.lines().filter(|line| line.contains("leaf")).find_map(|line| {
             let mut fields = line.split_whitespace();
             Some((fields.next()?.to_owned(), fields.nth(1)?.parse::<u64>().ok()?)).filter(|(_, items)| *items > 3)
         });
-        let (page, items) = leaf.expect("a leaf with a few elements");
+        let (page, items) = leaf.expect("no leaf page has more than three elements");
         let cut = format!("--pageId {page} --from-index {} --to-index -1", items - 2);
         succeeds(&go, &format!("surgery clear-page-elements db --output cut-go {cut}"));
         succeeds(&ours, &format!("bbolt surgery clear-page-elements db --output cut-ours {cut}"));
@@ -254,24 +253,24 @@ fn go_reads_what_ours_rebuilds_compacts_and_cuts() {
     }
 }
 
-/// Both find the same in a page that stands where it does not belong.
+/// Both tools report the same errors after one leaf page is copied over another.
 #[test]
 fn damage_is_told_as_go_tells_it() {
     let Some((reference, pasts)) = pasts() else { return };
     let (go, ours, status) = (reference.tool("bbolt"), our_etcdutl(), reference.program("3.7", "etcdutl"));
     let (mut alike, mut ended) = (0, 0);
     for folder in &pasts {
-        // Without a list of free pages Go counts them at the start, and ends with a panic at the first fault.
+        // Persist a freelist first. Without one, Go's `bbolt` scans the tree on open and panics at the first error.
         assert_eq!(run(&go, folder, "surgery freelist rebuild db --output listed").code, Some(0));
         let pages = run(&go, folder, "pages listed").out;
         let leaves: Vec<&str> = pages
             .lines()
             .filter(|line| line.contains("leaf") && line.split_whitespace().count() == 3)
             .filter_map(|line| line.split_whitespace().next())
-            // What a key's tree would hold as buckets, Go looks for by their names, and does not find.
+            // Skip leaves with bucket entries, because Go's `bbolt` looks those up by name and misses them in a misplaced page.
             .filter(|page| !run(&go, folder, &format!("page listed {page}")).out.contains("<pgid="))
             .collect();
-        // A branch in a leaf's place would lead Go in a circle.
+        // Copy only leaves, because a branch page copied over a leaf could send Go's `bbolt` into an infinite loop.
         for from in &leaves {
             for to in leaves.iter().filter(|to| *to != from) {
                 let _ = std::fs::remove_file(folder.join("bad"));
@@ -293,8 +292,8 @@ fn damage_is_told_as_go_tells_it() {
             }
         }
     }
-    assert!(alike > 0, "nothing was compared; Go ended {ended} times");
-    println!("bbolt: {alike} damaged files told alike; Go ended at {ended}");
+    assert!(alike > 0, "nothing was compared; Go's tools panicked {ended} times");
+    println!("bbolt: {alike} matching corruption reports; Go's tools panicked {ended} times");
 }
 
 fn dump_db() -> PathBuf {
@@ -307,9 +306,9 @@ fn dump_db_shows_what_gos_shows() {
     let go = reference.tool("etcd-dump-db");
     let mut equal = 0;
     for folder in &pasts {
-        // Go's opens files for writing, and bbolt writes a list of free pages into them.
-        std::fs::copy(folder.join("db"), folder.join("go-db")).expect("a copy");
-        copy_dir(&folder.join("data"), &folder.join("go-data")).expect("a copy");
+        // Give Go's tool its own copy, because it opens the file for writing and bbolt then persists a freelist.
+        std::fs::copy(folder.join("db"), folder.join("go-db")).expect("failed to copy the file");
+        copy_dir(&folder.join("data"), &folder.join("go-data")).expect("failed to copy the directory");
         let mut lines: Vec<String> =
             ["list-bucket", "hash", "scan-keys FILE", "iterate-bucket FILE", "list-bucket no-such-db"]
                 .map(str::to_owned)
@@ -338,7 +337,7 @@ fn dump_db_shows_what_gos_shows() {
             let theirs = run(&go, folder, &line.replace("FILE", "go-db").replace("DATA", "go-data"));
             let ours = run(&dump_db(), folder, &line.replace("FILE", "db").replace("DATA", "data"));
             let plain = |said: Said| {
-                // Blanks between the fields of a message are Go's whim.
+                // Go's protobuf text format varies the number of spaces between fields.
                 let out = said.out.replace("  ", " ").replace("go-db", "db").replace("go-data", "data");
                 let err = said.err.lines().map(|line| line.get(20..).unwrap_or(line).replace("go-data", "data"));
                 let err: Vec<String> = err.map(|line| line.replace("go-db", "db")).collect();
@@ -347,9 +346,9 @@ fn dump_db_shows_what_gos_shows() {
             assert_eq!(plain(theirs), plain(ours), "etcd-dump-db {line}");
             equal += 1;
         }
-        let before = std::fs::read(folder.join("db")).expect("a database");
+        let before = std::fs::read(folder.join("db")).expect("failed to read the file");
         assert_eq!(run(&dump_db(), folder, "hash db").code, Some(0));
-        assert!(std::fs::read(folder.join("db")).expect("a database") == before, "reading changed the file");
+        assert!(std::fs::read(folder.join("db")).expect("failed to read the file") == before, "reading changed the file");
     }
     println!("etcd-dump-db: {equal} equal command lines");
 }
@@ -365,9 +364,9 @@ fn bench_measures_what_it_wrote_and_leaves_nothing() {
         assert_eq!(said.code, Some(0), "{flags}: {said:?}");
         let lines: Vec<&str> = said.out.lines().collect();
         assert!(lines[0].starts_with("# Write\t300(ops)\t"), "{flags}: {said:?}");
-        // Reads go over all keys a whole number of times; a number drawn twice is one key, which is found twice.
-        let reads = lines[1].strip_prefix("# Read\t").and_then(|rest| rest.split_once("(ops)")).expect("a count").0;
-        assert_eq!(reads.parse::<u64>().expect("a number") % 300, 0, "{flags}: {said:?}");
+        // The read count is a multiple of the write count. A random key that was written twice is also read twice.
+        let reads = lines[1].strip_prefix("# Read\t").and_then(|rest| rest.split_once("(ops)")).expect("failed to get the count").0;
+        assert_eq!(reads.parse::<u64>().expect("expected a number") % 300, 0, "{flags}: {said:?}");
         assert!(said.err.contains("Finished write iteration 0\n"), "{said:?}");
         assert!(!folder.join("bench.db").exists());
     }
@@ -380,11 +379,11 @@ fn bench_measures_what_it_wrote_and_leaves_nothing() {
     for (flags, text) in [
         ("--batch-size 7", "the number of iterations must be divisible by the batch size"),
         ("--write-mode x", "the write mode should be one of seq, rnd, seq-nest, or rnd-nest"),
-        ("--write-mode seq-nest", "this page store makes none"),
-        ("--key-size 3", "it must be 4 at least"),
-        ("--count -5", "it must be 1 at least"),
-        ("--fill-percent 0.7", "knows 0.5 and 0.9"),
-        ("--cpuprofile x", "no profiles are written here"),
+        ("--write-mode seq-nest", "nested buckets are not supported"),
+        ("--key-size 3", "it must be at least 4"),
+        ("--count -5", "it must be at least 1"),
+        ("--fill-percent 0.7", "only 0.5 and 0.9"),
+        ("--cpuprofile x", "profiling is not supported"),
     ] {
         let said = bench(flags);
         assert!(said.code != Some(0) && said.err.contains(text), "{flags}: {said:?}");

@@ -1,5 +1,4 @@
-//! What our etcdutl and Go's 3.7.5 make of the same files for clusters of several members, and for other versions of
-//! etcd. Needs `OXETCD_REFERENCE`.
+//! Compares etcdutl with Go etcdutl 3.7.5 for multi-member restores and storage version migrations. Requires `OXETCD_REFERENCE`.
 
 mod tools;
 
@@ -12,21 +11,21 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tools::{Said, ask, insist, our_etcdctl, our_etcdutl, told, until, words};
 
-/// A folder, and the two tools that work in it.
+/// A working directory shared by both etcdutl implementations.
 struct Place {
     reference: Reference,
     folder: TempDir,
 }
 
 impl Place {
-    /// With the snapshot `image.db` of a Go server, whose data directory `source` stays.
+    /// Populates a Go etcd server, leaving its data directory in `source` and a database snapshot in `image.db`.
     fn new(label: &str) -> Option<Place> {
         let place = Place { reference: Reference::find()?, folder: TempDir::for_cluster(label) };
         let server = Launch::new(&place.etcd(), &place.folder.join("source")).start();
         let go = place.reference.program("3.7", "etcdctl");
         let lines = (0..20).map(|n| format!("put key{} value{n}", n % 7));
         let end = ["del key3".to_owned(), "compaction 9 --physical".to_owned(), "snapshot save image.db".to_owned()];
-        // Go stores the version of its files a moment after it serves; 3.5's files have none.
+        // Go etcd persists the storage version shortly after it starts serving. Without it, the files would look like 3.5's.
         assert!(server.wait_for_log("\"new-storage-version\":\"3.7.0\"", std::time::Duration::from_secs(120)));
         for line in lines.chain(end) {
             place.succeeds(&go, &format!("--endpoints={} {line}", server.client_address()));
@@ -56,12 +55,12 @@ impl Place {
         said.out
     }
 
-    /// The hash of everything in a database.
+    /// Returns Go etcdutl's `snapshot status` of a backend, which includes a hash of all its contents.
     fn content(&self, data: &str) -> String {
         self.succeeds(&self.etcdutl("go"), &format!("snapshot status {data}/member/snap/db -w json"))
     }
 
-    /// Metadata, hard state, entries and snapshots of a log, as Go's tool reads it.
+    /// Returns a WAL's metadata, hard state, entries and snapshot records, as printed by Go's `etcd-dump-logs`.
     fn log(&self, data: &str) -> String {
         let dump = run(Command::new(self.reference.tool("etcd-dump-logs")).current_dir(self.folder.path()).args([
             "-start-index=1",
@@ -72,8 +71,7 @@ impl Place {
     }
 }
 
-/// Restores the snapshot for each member with both tools, which must say and make the same. Their folders are
-/// `NAME-go` and `NAME-ours`.
+/// Restores the database snapshot for each member with both tools and asserts equal output and files. The data directories are `<name><n>-go` and `<name><n>-ours`.
 fn restore_with_both(place: &Place, name: &str, launches: &[Launch], more: &str) {
     for (n, launch) in (1..).zip(launches) {
         let line = format!(
@@ -98,7 +96,7 @@ fn restore_with_both(place: &Place, name: &str, launches: &[Launch], more: &str)
     }
 }
 
-/// Names below a folder, with their modes.
+/// Returns the sorted paths under a directory, each with its permission bits and file type.
 fn files(folder: &Path) -> Vec<String> {
     let find = run(Command::new("find").current_dir(folder).args([".", "-printf", "%p %m %y\n"]));
     let mut names: Vec<String> = text(&find.stdout).lines().map(str::to_owned).collect();
@@ -106,12 +104,12 @@ fn files(folder: &Path) -> Vec<String> {
     names
 }
 
-/// Starts Go's members on what these tools restored, and answers what a client finds there.
+/// Starts Go etcd members on the data directories restored by the given tools. Returns the keys, members and hash that a client sees.
 fn serve(place: &Place, name: &str, launches: &[Launch], restored_by: [&str; 3]) -> Vec<String> {
     let mut launches = launches.to_vec();
     for ((n, who), launch) in (1..).zip(restored_by).zip(&mut launches) {
         launch.data_dir = place.folder.join(&format!("served-{name}{n}-{}", restored_by.join("-")));
-        copy_dir(&place.folder.join(&format!("{name}{n}-{who}")), &launch.data_dir).expect("a copy");
+        copy_dir(&place.folder.join(&format!("{name}{n}-{who}")), &launch.data_dir).expect("failed to copy the directory");
         launch.flags.push("--initial-cluster-token=token-9".into());
     }
     let cluster = Cluster::start(&launches).unwrap_or_else(|e| panic!("restored by {restored_by:?}: {e}"));
@@ -126,10 +124,10 @@ fn serve(place: &Place, name: &str, launches: &[Launch], restored_by: [&str; 3])
             lines.collect::<Vec<_>>().join("\n")
         })
         .to_vec();
-    // A member that lags behind has yet to apply the put.
-    let hashes = until("one revision", || {
-        let said: Value = serde_json::from_str(&asks("endpoint hashkv -w json")).expect("JSON");
-        let hashes: Vec<_> = said.as_array().expect("members").iter().map(hash).collect();
+    // Retry, because a lagging member may not have applied the put yet.
+    let hashes = until("all members to reach the same revision", || {
+        let said: Value = serde_json::from_str(&asks("endpoint hashkv -w json")).expect("invalid JSON");
+        let hashes: Vec<_> = said.as_array().expect("expected a JSON array").iter().map(hash).collect();
         hashes.iter().all(|(_, revision)| *revision == hashes[0].1).then_some(hashes)
     });
     assert!(hashes.windows(2).all(|pair| pair[0] == pair[1]), "{hashes:?}");
@@ -161,7 +159,7 @@ fn a_restore_says_when_revisions_go_back() {
     };
     let plain = restore("a", "");
     assert!(
-        plain.contains("WARNING: the restored cluster goes on at revision 22.") && plain.contains("--bump-revision")
+        plain.contains("WARNING: the restored cluster resumes at revision 22.") && plain.contains("--bump-revision")
     );
     assert!(!restore("b", "--bump-revision 1000 --mark-compacted").contains("WARNING"));
     let old = place.says(&our_etcdctl(), "snapshot restore image.db --data-dir c");
@@ -172,11 +170,11 @@ fn a_restore_says_when_revisions_go_back() {
 fn migrates_as_go_migrates() {
     let Some(place) = Place::new("utl-migrate") else { return };
     let folder = |name: &str| place.folder.join(name);
-    let copy = |from: &str, to: &str| copy_dir(&folder(from), &folder(to)).expect("a copy");
+    let copy = |from: &str, to: &str| copy_dir(&folder(from), &folder(to)).expect("failed to copy the directory");
     for (name, missing) in [("no-log", "member/wal"), ("no-database", "member/snap/db")] {
         copy("source", name);
         let path = folder(name).join(missing);
-        if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }.expect("it is there");
+        if path.is_dir() { std::fs::remove_dir_all(path) } else { std::fs::remove_file(path) }.expect("failed to remove the path");
     }
     for (from, version, to) in [("source", "3.6", "six"), ("source", "3.5", "five")] {
         copy(from, to);
@@ -217,7 +215,7 @@ fn migrates_as_go_migrates() {
         ("no-folder", "--target-version 3.6"),
     ] {
         let [theirs, ours] = ["go", "ours"].map(|who| migrated(&place, who, data, flags));
-        // Flags are explained in our own words.
+        // Compare only the first lines of a usage error, because flag descriptions may differ from Go's.
         let rows = if flags.is_empty() { 3 } else { usize::MAX };
         let head = |(said, content): (Said, String)| {
             let err: Vec<String> = said.err.lines().take(rows).map(str::to_owned).collect();
@@ -233,12 +231,12 @@ fn migrates_as_go_migrates() {
     println!("migrate: {} equal command lines", equal + 1);
 }
 
-/// Runs a migration on a copy. Answers what was said, and what the database holds then.
+/// Runs `migrate` on a copy of a data directory. Returns its output and the resulting backend's `snapshot status`.
 fn migrated(place: &Place, who: &str, data: &str, flags: &str) -> (Said, String) {
     let target = place.folder.join("target");
     let _ = std::fs::remove_dir_all(&target);
     if place.folder.join(data).exists() {
-        copy_dir(&place.folder.join(data), &target).expect("a copy");
+        copy_dir(&place.folder.join(data), &target).expect("failed to copy the directory");
     }
     let said = told(place.says(&place.etcdutl(who), &format!("migrate --data-dir target {flags}")));
     let content = match target.join("member/snap/db").exists() {
@@ -248,7 +246,7 @@ fn migrated(place: &Place, who: &str, data: &str, flags: &str) -> (Said, String)
     (said, content)
 }
 
-/// The way down and up again, and the servers of each version on it.
+/// Migrates a data directory down to 3.5 and back up to 3.7, then checks that Go etcd starts on it.
 #[test]
 fn servers_start_on_what_was_migrated() {
     let Some(place) = Place::new("utl-served") else { return };
@@ -256,8 +254,8 @@ fn servers_start_on_what_was_migrated() {
     let launch = Launch::new(&place.etcd(), &place.folder.join("source"));
     for version in ["3.6", "3.5", "3.6", "3.7"] {
         place.succeeds(&utl, &format!("migrate --data-dir source --target-version {version}"));
-        let content: Value = serde_json::from_str(&place.content("source")).expect("JSON");
-        let stored = content["version"].as_str().expect("a version");
+        let content: Value = serde_json::from_str(&place.content("source")).expect("invalid JSON");
+        let stored = content["version"].as_str().expect("expected a JSON string");
         assert_eq!(stored, if version == "3.5" { String::new() } else { format!("{version}.0") });
     }
     let server = launch.try_start().unwrap_or_else(|e| panic!("{e}"));

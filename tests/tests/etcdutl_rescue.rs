@@ -1,5 +1,4 @@
-//! What `etcdutl` saves when nobody knows root's password any more, or a cluster has lost its quorum. Servers start on every
-//! outcome: ours, and Go's where `OXETCD_REFERENCE` is set.
+//! Tests `etcdutl auth reset-root` (lost root password) and `etcdutl recover` (lost quorum). Results are verified by starting oxetcd on them, and Go etcd if `OXETCD_REFERENCE` is set.
 
 mod tools;
 
@@ -31,7 +30,7 @@ fn succeeds(folder: &TempDir, endpoints: &str, line: &str) -> String {
     said.out
 }
 
-/// Servers that start on what was saved.
+/// Returns the server binaries to start on recovered data: oxetcd, and Go etcd if it is available.
 fn servers() -> Vec<PathBuf> {
     let go = Reference::find().map(|reference| reference.program("3.7", "etcd"));
     [our_etcd()].into_iter().chain(go).collect()
@@ -48,15 +47,15 @@ fn root_gets_a_new_password_and_servers_take_it() {
     USERS.iter().for_each(|line| drop(succeeds(&folder, &server.client_address(), line)));
     let reset = format!("auth reset-root {QUICK}");
     let locked = utl(&folder, &format!("{reset} --data-dir data --timeout=50ms"), "new\n");
-    assert!(locked.code == Some(1) && locked.err.contains("is locked, so a server has it open"), "{locked:?}");
+    assert!(locked.code == Some(1) && locked.err.contains("is locked, probably by a running server"), "{locked:?}");
     server.stop();
 
     for (line, input, code, text) in [
         ("--data-dir data", "", 1, "no password was given"),
         ("--data-dir data", "\nsecond line\n", 1, "no password was given"),
-        ("--data-dir data --password-file no-such-file", "", 1, "can't be read from no-such-file"),
-        ("--data-dir data --disable --password-file x", "", 128, "--disable leaves the password as it is"),
-        ("--data-dir data --bcrypt-cost=3", "new\n", 128, "a cost is 4 to 31"),
+        ("--data-dir data --password-file no-such-file", "", 1, "failed to read the password from no-such-file"),
+        ("--data-dir data --disable --password-file x", "", 128, "--disable and --password-file are mutually exclusive"),
+        ("--data-dir data --bcrypt-cost=3", "new\n", 128, "the cost must be from 4 to 31"),
         ("--data-dir no-such-folder", "new\n", 1, "no such file or directory"),
         ("", "new\n", 1, "required flag(s) \"data-dir\" not set"),
     ] {
@@ -69,7 +68,7 @@ fn root_gets_a_new_password_and_servers_take_it() {
     for (way, input) in [("", "new\n"), ("--disable", "")] {
         for (n, binary) in servers().iter().enumerate() {
             let data = folder.join(&format!("data{way}{n}"));
-            copy_dir(&folder.join("data"), &data).expect("a copy");
+            copy_dir(&folder.join("data"), &data).expect("failed to copy the directory");
             let said = utl(&folder, &format!("{reset} {way} --data-dir {}", data.display()), input);
             assert_eq!((said.code, said.err.as_str()), (Some(0), ""), "{said:?}");
             let mut again = launch.clone().with_binary(binary);
@@ -81,44 +80,44 @@ fn root_gets_a_new_password_and_servers_take_it() {
                 assert_eq!(succeeds(&folder, &endpoint, "--user root:new get key"), "key\nvalue\n");
                 let old = ctl(&folder, &endpoint, "--user root:forgotten get key");
                 assert!(old.code != Some(0) && old.err.contains("authentication failed"), "{old:?}");
-                assert_ne!(ctl(&folder, &endpoint, "get key").code, Some(0), "nobody may read without a name");
+                assert_ne!(ctl(&folder, &endpoint, "get key").code, Some(0), "an unauthenticated read should fail");
                 let users = succeeds(&folder, &endpoint, "--user root:new user list");
                 assert_eq!(users, "alice\nroot\n");
             } else {
-                assert!(said.out.contains("authentication is off"), "{said:?}");
+                assert!(said.out.contains("authentication is disabled"), "{said:?}");
                 assert_eq!(succeeds(&folder, &endpoint, "get key"), "key\nvalue\n");
             }
         }
     }
 }
 
-/// Starts a member, and stops it when it has answered: by then it has applied what its log knows to be committed.
+/// Starts a member and stops it after one read, which ensures that it has applied all committed WAL entries.
 fn served(folder: &TempDir, launch: &mut Launch) {
     let server = launch.start();
     succeeds(folder, &server.client_address(), "get key");
     server.stop();
 }
 
-/// Where there was no root, there is one with all rights.
+/// If there is no root user, `reset-root` creates one with full permissions.
 #[test]
 fn root_is_made_where_there_was_none() {
     let folder = TempDir::new("reset-none");
     let mut launch = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[QUICK]);
     served(&folder, &mut launch);
-    std::fs::write(folder.join("password"), "new\r\nignored\n").expect("a file");
+    std::fs::write(folder.join("password"), "new\r\nignored\n").expect("failed to write the file");
     let line = format!("auth reset-root {QUICK} --data-dir data --password-file password");
     let said = utl(&folder, &line, "");
-    assert!(said.code == Some(0) && said.out.contains("authentication is off\nauth revision: 1\n"), "{said:?}");
+    assert!(said.code == Some(0) && said.out.contains("authentication is disabled\nauth revision: 1\n"), "{said:?}");
     let server = launch.start();
     succeeds(&folder, &server.client_address(), "auth enable");
     succeeds(&folder, &server.client_address(), "--user root:new put key value");
 }
 
-/// `script` gives it a terminal, at which nobody has to end the input.
+/// Uses `script` to run etcdutl in a pseudo-terminal, where the prompt must not wait for EOF.
 #[test]
 fn the_password_is_asked_for_twice_and_not_shown() {
     if Command::new("script").arg("--version").output().is_err() {
-        oxetcd_tests::skipped!("no `script` to make a terminal with");
+        oxetcd_tests::skipped!("`script` is not installed; it is needed to create a pseudo-terminal");
         return;
     }
     let folder = TempDir::new("reset-typed");
@@ -127,34 +126,34 @@ fn the_password_is_asked_for_twice_and_not_shown() {
     let line = format!("{} auth reset-root {QUICK} --data-dir data", our_etcdutl().display());
     let mut script = Command::new("script");
     script.current_dir(folder.path()).args(["-qefc", &line, "/dev/null"]).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = script.spawn().expect("it is there");
+    let mut child = script.spawn().expect("failed to run the command");
     let (mut keyboard, screen) = (child.stdin.take().expect("a pipe"), child.stdout.take().expect("a pipe"));
     let (mut screen, mut shown) = (BufReader::new(screen), Vec::new());
     for _ in 0..2 {
-        screen.read_until(b':', &mut shown).expect("it asks");
-        keyboard.write_all(b"unseen\n").expect("it reads");
+        screen.read_until(b':', &mut shown).expect("read failed");
+        keyboard.write_all(b"unseen\n").expect("write failed");
     }
-    screen.read_to_end(&mut shown).expect("it ends");
+    screen.read_to_end(&mut shown).expect("read failed");
     let shown = text(&shown);
-    assert!(child.wait().expect("it is ours").success(), "{shown}");
+    assert!(child.wait().expect("failed to wait for the process").success(), "{shown}");
     assert!(shown.contains("root has a new password") && !shown.contains("unseen"), "{shown}");
     let server = launch.start();
     succeeds(&folder, &server.client_address(), "auth enable");
     succeeds(&folder, &server.client_address(), "--user root:unseen put key value");
 }
 
-/// What is replayed after the reset may change users once more.
+/// `reset-root` rejects a backend that lags the WAL, because entries replayed after the reset could change users again.
 #[test]
 fn a_database_that_lacks_committed_entries_is_refused() {
     let folder = TempDir::new("reset-behind");
     let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
     served(&folder, &mut launch);
     let db = folder.join("data/member/snap/db");
-    std::fs::copy(&db, folder.join("older")).expect("a copy");
+    std::fs::copy(&db, folder.join("older")).expect("failed to copy the file");
     let server = launch.start();
     succeeds(&folder, &server.client_address(), "put key value");
     server.stop();
-    std::fs::copy(folder.join("older"), &db).expect("a copy");
+    std::fs::copy(folder.join("older"), &db).expect("failed to copy the file");
     let line = "auth reset-root --data-dir data";
     let said = utl(&folder, line, "new\n");
     assert!(said.code == Some(1) && said.err.contains("Start it, stop it with SIGTERM"), "{said:?}");
@@ -163,19 +162,19 @@ fn a_database_that_lacks_committed_entries_is_refused() {
     assert_eq!(said.code, Some(0), "{said:?}");
 }
 
-/// The data directory of a seat.
+/// Returns the data directory of member `n`.
 fn data(seats: &mut Seats, n: usize) -> PathBuf {
     seats.launch(n).data_dir.clone()
 }
 
-/// Also if they were stopped one after the other, while somebody wrote.
+/// `reset-root` writes identical user records on all members, even if they were stopped at different revisions.
 #[test]
 fn members_of_a_cluster_stay_alike() {
     let folder = TempDir::for_cluster("reset-cluster");
     let mut seats = Seats::found(&vec![our_etcd(); 3], folder.path(), &[QUICK]);
     let endpoints = seats.urls().join(",");
     USERS.iter().for_each(|line| drop(succeeds(&folder, &endpoints, line)));
-    // Who answers this has applied all of that.
+    // A linearizable read ensures that member 0 has applied all the auth changes.
     succeeds(&folder, &seats.url(0), "--user root:forgotten get key");
     seats.stop(0);
     succeeds(&folder, &seats.urls().join(","), "--user root:forgotten put later that");
@@ -183,7 +182,7 @@ fn members_of_a_cluster_stay_alike() {
         seats.stop(n);
     });
     let copy = folder.join("copy");
-    copy_dir(&data(&mut seats, 0), &copy).expect("a copy");
+    copy_dir(&data(&mut seats, 0), &copy).expect("failed to copy the directory");
     let off = utl(&folder, &format!("auth reset-root --disable --data-dir {}", copy.display()), "");
     assert!(off.code == Some(0) && off.out.contains("The last change (here: term "), "{off:?}");
     let users: Vec<String> = (0..3)
@@ -204,15 +203,15 @@ fn members_of_a_cluster_stay_alike() {
     }
 }
 
-/// All files below a folder, with their bytes.
+/// Returns the path and contents of every file under a directory.
 fn files(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     let mut all = Vec::new();
     let mut waiting = vec![folder.to_owned()];
     while let Some(path) = waiting.pop() {
         if path.is_dir() {
-            waiting.extend(std::fs::read_dir(&path).expect("a folder").flatten().map(|entry| entry.path()));
+            waiting.extend(std::fs::read_dir(&path).expect("failed to list the directory").flatten().map(|entry| entry.path()));
         } else {
-            let bytes = std::fs::read(&path).expect("a file");
+            let bytes = std::fs::read(&path).expect("failed to read the file");
             all.push((path, bytes));
         }
     }
@@ -230,7 +229,7 @@ fn a_lost_cluster_is_founded_anew_with_what_its_best_member_has() {
     (0..5).for_each(|n| put(&seats.urls(), n));
     seats.stop(2);
     (5..9).for_each(|n| put(&seats.urls(), n));
-    // Nobody writes what is only in the log into the database.
+    // Kill the members so that the latest entries stay in the WAL and are not flushed to the backend.
     (0..2).for_each(|n| seats.kill(n));
     let dirs: Vec<String> = (0..3).map(|n| data(&mut seats, n).display().to_string()).collect();
     let before: Vec<_> = dirs.iter().map(|dir| files(Path::new(dir))).collect();
@@ -243,21 +242,21 @@ fn a_lost_cluster_is_founded_anew_with_what_its_best_member_has() {
     let all = report(&format!("{} {} {} no-such-folder", dirs[2], dirs[0], dirs[1]));
     assert!(all["quorum"] == true && all["voters"] == 3 && all["present"] == 3, "{all:#}");
     let order: Vec<&str> =
-        all["directories"].as_array().expect("a list").iter().filter_map(|d| d["dataDir"].as_str()).collect();
+        all["directories"].as_array().expect("expected a JSON array").iter().filter_map(|d| d["dataDir"].as_str()).collect();
     assert!(order[0] != dirs[2] && order[2] == dirs[2] && order[3] == "no-such-folder", "{order:?}");
-    assert_eq!(all["directories"][0]["remark"], "has most");
+    assert_eq!(all["directories"][0]["remark"], "most up to date");
     assert!(all["directories"][0]["index"].as_u64() > all["directories"][2]["index"].as_u64(), "{all:#}");
-    assert!(all["directories"][3]["error"].as_str().expect("why").contains("no such file or directory"), "{all:#}");
-    assert!(all["loss"].as_str().expect("a sentence").starts_with("3 of 3 voters are here, a quorum: "), "{all:#}");
+    assert!(all["directories"][3]["error"].as_str().expect("expected a JSON string").contains("no such file or directory"), "{all:#}");
+    assert!(all["loss"].as_str().expect("expected a JSON string").starts_with("3 of 3 voters are present (quorum): "), "{all:#}");
 
     let behind = report(&dirs[2]);
     assert_eq!(behind["quorum"], false);
-    let loss = behind["loss"].as_str().expect("a sentence");
-    assert!(loss.starts_with("1 of 3 voters are here, no quorum: ") && loss.contains("would be lost"), "{loss}");
+    let loss = behind["loss"].as_str().expect("expected a JSON string");
+    assert!(loss.starts_with("1 of 3 voters are present (no quorum, 2 missing): ") && loss.contains("would be lost"), "{loss}");
 
     let table = utl(&folder, &format!("recover -w table {}", dirs.join(" ")), "");
-    assert!(table.out.contains("REMARK") && table.out.contains(" has most "), "{table:?}");
-    assert!(table.err.contains("Nothing was made. To found a new cluster with it: etcdutl recover "), "{table:?}");
+    assert!(table.out.contains("REMARK") && table.out.contains(" most up to date "), "{table:?}");
+    assert!(table.err.contains("No files were written. To create a new cluster, run: etcdutl recover "), "{table:?}");
     for (line, code, text) in [
         ("recover", 128, "requires the data directories"),
         ("recover no-such-folder", 1, "none of the directories can be used"),
@@ -273,7 +272,7 @@ fn a_lost_cluster_is_founded_anew_with_what_its_best_member_has() {
     found_anew(&folder, &dirs);
 }
 
-/// Makes a new cluster of one, and lets servers of both kinds serve it.
+/// Recovers a single-member cluster from `dirs` and checks that both oxetcd and Go etcd can serve it.
 fn found_anew(folder: &TempDir, dirs: &[String]) {
     let launch = Launch::new(&our_etcd(), &folder.join("unused"));
     let peer = launch.peer_url();
@@ -292,7 +291,7 @@ fn found_anew(folder: &TempDir, dirs: &[String]) {
     for (n, binary) in servers().iter().enumerate() {
         let mut launch = launch.clone().with_binary(binary);
         launch.data_dir = folder.join(&format!("served{n}"));
-        copy_dir(&folder.join("new"), &launch.data_dir).expect("a copy");
+        copy_dir(&folder.join("new"), &launch.data_dir).expect("failed to copy the directory");
         let server = launch.try_start().unwrap_or_else(|e| panic!("{}: {e}", binary.display()));
         let endpoint = server.client_address();
         for n in 0..9 {
@@ -300,14 +299,14 @@ fn found_anew(folder: &TempDir, dirs: &[String]) {
         }
         let members = succeeds(folder, &endpoint, "member list");
         assert!(members.lines().count() == 1 && members.contains(", default, "), "{members}");
-        let put: Value = serde_json::from_str(&succeeds(folder, &endpoint, "put more x -w json")).expect("JSON");
+        let put: Value = serde_json::from_str(&succeeds(folder, &endpoint, "put more x -w json")).expect("invalid JSON");
         assert_eq!(put["header"]["revision"], 1011);
         let old = ctl(folder, &endpoint, "get key8 --rev 10");
         assert!(old.err.contains("required revision has been compacted"), "{old:?}");
     }
 }
 
-/// Of a member that ran with `--wal-dir`.
+/// For a member that ran with `--wal-dir`, `recover` takes the argument `<data-dir>=<wal-dir>`.
 #[test]
 fn a_log_outside_of_its_data_directory_is_named_behind_it() {
     let folder = TempDir::new("recover-log");
@@ -316,16 +315,16 @@ fn a_log_outside_of_its_data_directory_is_named_behind_it() {
     succeeds(&folder, &server.client_address(), "put key value");
     server.stop();
     let alone = utl(&folder, "recover data", "");
-    let why = "can't be used: data/member/wal: no such file or directory; if this member's log lies elsewhere";
+    let why = "unusable: data/member/wal: no such file or directory; if this member uses --wal-dir";
     assert!(alone.code == Some(1) && alone.out.contains(why), "{alone:?}");
     let both = utl(&folder, "recover data=log", "");
     assert!(both.code == Some(0) && both.out.starts_with("1, data, "), "{both:?}");
     assert!(both.err.contains("etcdutl recover data=log --data-dir NEW-DIR "), "{both:?}");
-    let shown: Value = serde_json::from_str(&utl(&folder, "recover -w json data=log", "").out).expect("JSON");
+    let shown: Value = serde_json::from_str(&utl(&folder, "recover -w json data=log", "").out).expect("invalid JSON");
     let first = &shown["directories"][0];
-    assert!(first["dataDir"] == "data" && first["walDir"] == "log" && first["remark"] == "has most", "{shown:#}");
+    assert!(first["dataDir"] == "data" && first["walDir"] == "log" && first["remark"] == "most up to date", "{shown:#}");
 
-    // The flag of this name is about what is made.
+    // The `--wal-dir` flag of `recover` sets the new member's WAL directory, not the source's.
     let launch = Launch::new(&our_etcd(), &folder.join("new")).with_flags(&[&flag("new-log")]);
     let peer = launch.peer_url();
     let line = format!(
@@ -338,18 +337,18 @@ fn a_log_outside_of_its_data_directory_is_named_behind_it() {
     assert_eq!(succeeds(&folder, &server.client_address(), "get key"), "key\nvalue\n");
 }
 
-/// Where the frames of a segment begin.
+/// Returns the offset of each frame in a WAL segment.
 fn frames(segment: &[u8]) -> Vec<usize> {
     let (mut all, mut at) = (Vec::new(), 0);
     while let Some(head) = segment.get(at..at + 8).filter(|head| head.iter().any(|byte| *byte != 0)) {
         all.push(at);
-        let word = u64::from_le_bytes(head.try_into().expect("eight bytes"));
+        let word = u64::from_le_bytes(head.try_into().expect("the slice has eight bytes"));
         at += 8 + ((word & 0xff_ffff_ffff_ffff) as usize).next_multiple_of(8);
     }
     all
 }
 
-/// A length with a wrong bit looks like a write that a crash cut short, but for what was committed behind it.
+/// A bit flip in a frame length resembles a torn write, except that committed entries follow it. `recover` must report it as corruption.
 #[test]
 fn a_log_that_is_damaged_inside_counts_for_no_quorum() {
     let folder = TempDir::new("recover-damaged");
@@ -357,16 +356,16 @@ fn a_log_that_is_damaged_inside_counts_for_no_quorum() {
     (0..20).for_each(|n| drop(succeeds(&folder, &server.client_address(), &format!("put key{n} value"))));
     server.kill();
     let whole = utl(&folder, "recover data", "");
-    assert!(whole.out.contains("a quorum: the first directory has everything"), "{whole:?}");
+    assert!(whole.out.contains("(quorum): the first directory has all acknowledged writes"), "{whole:?}");
     let path = folder.join("data/member/wal/0000000000000000-0000000000000000.wal");
-    let bytes = std::fs::read(&path).expect("a log");
+    let bytes = std::fs::read(&path).expect("failed to read the file");
     let frames = frames(&bytes);
-    let (at, segment) = (frames[frames.len() / 2], std::fs::File::options().write(true).open(&path).expect("a log"));
-    segment.write_all_at(&[bytes[at + 3] ^ 0x08], at as u64 + 3).expect("the test's own file");
-    // Whether the database has what the log lacks now, and can't be used with it, is a matter of time.
+    let (at, segment) = (frames[frames.len() / 2], std::fs::File::options().write(true).open(&path).expect("failed to open the file"));
+    segment.write_all_at(&[bytes[at + 3] ^ 0x08], at as u64 + 3).expect("write failed");
+    // The exact report depends on timing: if the backend was flushed past the corrupted entry, the directory is unusable.
     let damaged = utl(&folder, "recover data", "").out;
     let is_told = damaged.contains("damaged") && damaged.contains(&format!("at offset {at}"));
-    assert!(is_told && !damaged.contains("has everything"), "{damaged}");
+    assert!(is_told && !damaged.contains("has all acknowledged writes"), "{damaged}");
 }
 
 #[test]
@@ -377,19 +376,19 @@ fn directories_that_do_not_belong_together_are_told_apart() {
     let servers: Vec<_> = launches.iter_mut().map(Launch::start).collect();
     let running = utl(&folder, "recover one two --timeout=50ms", "");
     assert!(
-        running.code == Some(1) && running.out.matches("is locked, so a server has it open").count() == 2,
+        running.code == Some(1) && running.out.matches("is locked, probably by a running server").count() == 2,
         "{running:?}"
     );
     for server in servers {
         server.stop();
     }
     let apart = utl(&folder, "recover one two", "");
-    assert!(apart.code == Some(1) && apart.err.contains("give directories of one cluster"), "{apart:?}");
-    copy_dir(&folder.join("one"), &folder.join("torn")).expect("a copy");
-    std::fs::remove_dir_all(folder.join("torn/member/wal")).expect("a log");
+    assert!(apart.code == Some(1) && apart.err.contains("pass directories of one cluster"), "{apart:?}");
+    copy_dir(&folder.join("one"), &folder.join("torn")).expect("failed to copy the directory");
+    std::fs::remove_dir_all(folder.join("torn/member/wal")).expect("failed to remove the directory");
     let torn = utl(&folder, "recover torn one", "");
     assert!(
-        torn.code == Some(0) && torn.out.starts_with("1, one, ") && torn.out.contains("can't be used: "),
+        torn.code == Some(0) && torn.out.starts_with("1, one, ") && torn.out.contains("unusable: "),
         "{torn:?}"
     );
 }

@@ -1,5 +1,4 @@
-//! examples/: every program in every language, as people run them; what one language holds, the others see. A language whose tools
-//! are missing is named, and the others go on.
+//! Runs every program in `examples/` and checks that the implementations in different languages interoperate. A language whose toolchain is missing is reported as skipped.
 
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
@@ -22,7 +21,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 #[derive(Clone, Debug)]
 struct Language {
     name: &'static str,
-    /// What runs them, in front of their path.
+    /// Interpreter that runs the programs, or `None` for compiled languages.
     interpreter: Option<&'static str>,
     folder: PathBuf,
     suffix: &'static str,
@@ -36,7 +35,7 @@ impl Language {
             None => Command::new(&path),
         };
         command.args(self.interpreter.map(|_| &path)).args(arguments);
-        // Nothing is written into the sources.
+        // Keep Python from writing `__pycache__` into the source tree.
         command.env("PYTHONDONTWRITEBYTECODE", "1");
         Program::start(&format!("{} {program}", self.name), command)
     }
@@ -62,24 +61,23 @@ fn languages() -> &'static [Language] {
     })
 }
 
-/// Whether a tool does this. Says so if not.
+/// Returns whether `tool` succeeds with `arguments`. If not, reports the language as skipped.
 fn has(language: &str, tool: &str, arguments: &[&str]) -> bool {
     let there_is = Command::new(tool).args(arguments).output().is_ok_and(|output| output.status.success());
     if !there_is {
-        oxetcd_tests::skipped!("the examples in {language}: no {tool} here that does {arguments:?}");
+        oxetcd_tests::skipped!("{language} examples: {tool} is missing or fails with {arguments:?}");
     }
     there_is
 }
 
 fn has_curl() -> bool {
     let tools = [("bash", "--version"), ("curl", "--version"), ("flock", "--version"), ("base64", "--version")];
-    // --fail-with-body is of curl 7.76.
+    // `--fail-with-body` requires curl 7.76 or later.
     tools.iter().all(|(tool, flag)| has("curl", tool, &[flag]))
         && has("curl", "curl", &["--fail-with-body", "--version"])
 }
 
-/// Builds those in Go, from modules that are here; else from its proxy. Without modules the language is left out; what does not
-/// compile is an error.
+/// Builds the Go examples, downloading modules only if the cache lacks them. Returns `None` if Go or the modules are unavailable, and panics on a compile error.
 fn go_programs() -> Option<PathBuf> {
     if !has("go", "go", &["version"]) {
         return None;
@@ -90,7 +88,7 @@ fn go_programs() -> Option<PathBuf> {
         command.current_dir(source("examples/go")).args(arguments);
         command.envs([("GOTOOLCHAIN", "local"), ("GOWORK", "off"), ("GOFLAGS", "-mod=readonly")]);
         command.envs(proxy.map(|proxy| ("GOPROXY", proxy)));
-        command.output().expect("go was there a moment ago")
+        command.output().expect("failed to run the command")
     };
     let target = format!("{}/", out.display());
     let build = ["build", "-o", target.as_str(), "./..."];
@@ -99,7 +97,7 @@ fn go_programs() -> Option<PathBuf> {
     }
     let modules = go(None, &["mod", "download"]);
     if !modules.status.success() {
-        oxetcd_tests::skipped!("the examples in go: its modules are not to be had: {}", text(&modules.stderr));
+        oxetcd_tests::skipped!("go examples: failed to download modules: {}", text(&modules.stderr));
         return None;
     }
     let built = go(Some("off"), &build);
@@ -107,38 +105,38 @@ fn go_programs() -> Option<PathBuf> {
     Some(out)
 }
 
-/// Waits until something is so.
+/// Polls until `condition` returns true. Panics on timeout.
 async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
     let end = Instant::now() + PATIENCE;
     while !is_so().await {
-        assert!(Instant::now() < end, "in vain: {what}");
+        assert!(Instant::now() < end, "timed out waiting for {what}");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
 async fn put(wire: &Wire, key: &str, value: &str) -> i64 {
-    let done: pb::PutResponse = wire.unary(ask::PUT, &ask::put(key, value)).await.expect("a put");
-    done.header.expect("answers have headers").revision
+    let done: pb::PutResponse = wire.unary(ask::PUT, &ask::put(key, value)).await.expect("put failed");
+    done.header.expect("missing response header").revision
 }
 
 async fn delete(wire: &Wire, key: &str) {
-    let _: pb::DeleteRangeResponse = wire.unary(ask::DELETE, &ask::delete(key, "")).await.expect("a deletion");
+    let _: pb::DeleteRangeResponse = wire.unary(ask::DELETE, &ask::delete(key, "")).await.expect("delete failed");
 }
 
-/// The keys below a prefix.
+/// Returns the key-value pairs with the given prefix.
 async fn below(wire: &Wire, prefix: &str) -> Vec<KeyValue> {
     let request = ask::range(prefix, &ask::prefix_end(prefix));
-    let response: pb::RangeResponse = wire.unary(ask::RANGE, &request).await.expect("a read");
+    let response: pb::RangeResponse = wire.unary(ask::RANGE, &request).await.expect("range request failed");
     response.kvs
 }
 
 async fn revoke(wire: &Wire, id: i64) {
     let done: Result<pb::LeaseRevokeResponse, _> = wire.unary(ask::REVOKE, &pb::LeaseRevokeRequest { id }).await;
-    // Asked twice where the first answer was lost; and on a machine that stood still it may have run out by itself.
+    // The lease may already be gone, because the request was retried or the lease expired during a stall.
     assert!(done.as_ref().err().is_none_or(|e| e.message() == "etcdserver: requested lease not found"), "{done:?}");
 }
 
-/// Three members, and the endpoints in an order that begins with another member for each.
+/// A three-member cluster whose endpoint list can be rotated so that each client prefers a different member.
 struct Members {
     seats: Seats,
     _folder: TempDir,
@@ -158,7 +156,7 @@ impl Members {
     }
 }
 
-/// What is there, then every change, also over cuts and compactions: each line once, in order.
+/// `config_watch` prints the initial state and then each change once and in order, across disconnects and compactions.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn config_watch_misses_nothing() {
     let folder = TempDir::new("examples-config");
@@ -175,19 +173,19 @@ async fn config_watch_misses_nothing() {
     put(&wire, "app/size", "two words & <more>").await;
     delete(&wire, "app/size").await;
     all_say("deleted app/size");
-    // Changes while nobody is connected are told later, one by one.
+    // Changes made during a disconnect are delivered individually after reconnecting.
     way.cut();
     put(&wire, "app/color", "1").await;
     put(&wire, "app/color", "2").await;
     way.open();
     all_say("set app/color 2");
-    // Those that were compacted meanwhile show in what is there.
+    // If the missed changes were compacted, the programs re-read the current state instead.
     way.cut();
     put(&wire, "app/color", "3").await;
     delete(&wire, "app/gone").await;
     put(&wire, "app/new", "").await;
     let last = put(&wire, "app/color", "4").await;
-    let _: pb::CompactionResponse = wire.unary(ask::COMPACT, &ask::compact(last)).await.expect("a compaction");
+    let _: pb::CompactionResponse = wire.unary(ask::COMPACT, &ask::compact(last)).await.expect("compaction failed");
     way.open();
     all_say(&format!("read at revision {last}"));
     put(&wire, "app/color", "5").await;
@@ -195,7 +193,7 @@ async fn config_watch_misses_nothing() {
     for program in &programs {
         let mut lines = program.lines();
         lines.retain(|line| !line.starts_with("read at revision "));
-        // What is read at once has no order.
+        // Lines that result from a single read can be in any order.
         assert!(lines.len() == 10, "{}", program.all());
         lines[..2].sort();
         lines[6..9].sort();
@@ -215,7 +213,7 @@ async fn config_watch_misses_nothing() {
     }
 }
 
-/// One after the other, in the order in which they came, whatever language they are written in.
+/// Clients acquire the lock one at a time in FIFO order, regardless of their language.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_held_in_one_language_excludes_the_others() {
     let members = Members::found("examples-lock");
@@ -225,12 +223,12 @@ async fn a_lock_held_in_one_language_excludes_the_others() {
     for (n, language) in (0..).zip(languages()) {
         let endpoints = members.endpoints(n);
         waiting.push(language.start("lock", &[&endpoints, "jobs", &store.to_string_lossy(), language.name]));
-        until("a place in the queue", async || below(&wire, "jobs/").await.len() == n + 1).await;
+        until("the client to queue for the lock", async || below(&wire, "jobs/").await.len() == n + 1).await;
     }
     let mut last = 0;
     for (n, language) in (0..).zip(languages()) {
         let mut holder = waiting.remove(0);
-        let token: i64 = holder.rest_of("locked jobs, token ").parse().expect("a number");
+        let token: i64 = holder.rest_of("locked jobs, token ").parse().expect("expected a number");
         assert!(token > last, "{token} after {last}: {}", holder.all());
         assert_eq!(below(&wire, "jobs/").await.len(), languages().len() - n);
         for other in &waiting {
@@ -240,13 +238,13 @@ async fn a_lock_held_in_one_language_excludes_the_others() {
         holder.says(&format!("wrote {}", language.name));
         holder.says("unlocked");
         assert!(holder.ends().success());
-        let content = std::fs::read_to_string(&store).expect("the store");
+        let content = std::fs::read_to_string(&store).expect("failed to read the file");
         assert_eq!(content, format!("{token}\n{}\n", language.name));
         last = token;
     }
 }
 
-/// A holder that lost the lock without noticing is refused by the store, whoever wrote there before.
+/// The store rejects the fencing token of a client that lost the lock unknowingly, even if the newer holder uses another language.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_store_refuses_the_token_of_a_holder_that_stood_still() {
     let folder = TempDir::new("examples-fence");
@@ -268,11 +266,11 @@ async fn a_store_refuses_the_token_of_a_holder_that_stood_still() {
         stale.enter();
         stale.says(&format!("refused: token {old} is older than {new}"));
         assert_eq!(stale.ends().code(), Some(1));
-        assert_eq!(std::fs::read_to_string(&store).expect("the store"), format!("{new}\nx\n"));
+        assert_eq!(std::fs::read_to_string(&store).expect("failed to read the file"), format!("{new}\nx\n"));
     }
 }
 
-/// Candidates of all languages lead one after the other, and observers of all languages see it.
+/// Candidates in all languages become leader in turn, and observers in all languages see each change.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_candidate_leads_and_all_see_it() {
     let members = Members::found("examples-election");
@@ -282,7 +280,7 @@ async fn one_candidate_leads_and_all_see_it() {
         languages().iter().map(|language| language.start("election", &[&members.endpoints(0), "chief"])).collect();
     for (n, language) in (0..).zip(languages()) {
         candidates.push(language.start("election", &[&members.endpoints(n), "chief", language.name]));
-        until("a candidate more", async || below(&wire, "chief/").await.len() == n + 1).await;
+        until("the candidate to join the election", async || below(&wire, "chief/").await.len() == n + 1).await;
     }
     for language in languages() {
         let mut leader = candidates.remove(0);
@@ -299,7 +297,7 @@ async fn one_candidate_leads_and_all_see_it() {
     observers.iter().for_each(|observer| assert_eq!(observer.lines(), names, "{}", observer.all()));
 }
 
-/// A leader whose lease ended stops.
+/// An election leader exits with an error when its lease is revoked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_that_lost_its_session_ends() {
     let folder = TempDir::new("examples-lost");
@@ -319,11 +317,11 @@ async fn a_leader_that_lost_its_session_ends() {
     }
 }
 
-/// Instances of all languages are found by all languages; over the death of a member, and over the loss of their leases.
+/// Service instances registered in any language are discovered in every language, even after a member crash or a lost lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registry_is_one_for_all_languages() {
     let mut members = Members::found("examples-registry");
-    // All begin with the member that is going to die.
+    // All programs first connect to member 0, which is killed below.
     let endpoints = members.endpoints(0);
     let start = |language: &Language, instance: &[&str]| {
         language.start("registry", &[&[endpoints.as_str(), "shop"][..], instance].concat())
@@ -343,14 +341,14 @@ async fn a_registry_is_one_for_all_languages() {
     late.says("deregistered");
     assert!(late.ends().success());
     all_say("- late", 1);
-    // Who starts now finds them, too.
+    // A watcher started now also discovers the existing instances.
     let newcomer = start(&languages()[0], &[]);
     languages().iter().for_each(|language| newcomer.says(&added(language.name)));
     let wire = Wire::steady(&members.seats.url(1));
     for kv in below(&wire, "shop/").await {
         let name = text(&kv.key).replace("shop/", "");
         let value = format!("{{\"Op\":0,\"Addr\":\"{}\",\"Metadata\":null}}", address(&name));
-        assert_eq!(text(&kv.value), value, "as etcd's Go client writes it");
+        assert_eq!(text(&kv.value), value, "the value should have the format of etcd's Go client");
         revoke(&wire, kv.lease).await;
     }
     for language in languages() {
@@ -366,7 +364,7 @@ async fn a_registry_is_one_for_all_languages() {
     assert_eq!(below(&wire, "shop/").await, []);
 }
 
-/// Who looks for instances misses none that came or went while history was compacted, and takes no other value for one.
+/// Registry watchers pick up instances that were added or removed in compacted revisions, and ignore malformed values.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registry_is_followed_over_a_compaction() {
     let folder = TempDir::new("examples-compacted");
@@ -388,7 +386,7 @@ async fn a_registry_is_followed_over_a_compaction() {
     delete(&wire, "shop/a").await;
     register("b", "b:2").await;
     let last = register("c", "c:1").await;
-    let _: pb::CompactionResponse = wire.unary(ask::COMPACT, &ask::compact(last)).await.expect("a compaction");
+    let _: pb::CompactionResponse = wire.unary(ask::COMPACT, &ask::compact(last)).await.expect("compaction failed");
     way.open();
     ["- a", "+ b b:2", "+ c c:1"].into_iter().for_each(all_say);
     put(&wire, "shop/b", "junk").await;
@@ -396,7 +394,7 @@ async fn a_registry_is_followed_over_a_compaction() {
     for watcher in &watchers {
         let mut lines = watcher.lines();
         assert!(lines.len() == 6, "{}", watcher.all());
-        // What is read at once has no order.
+        // Lines that result from a single read can be in any order.
         lines[..2].sort();
         lines[2..5].sort();
         assert_eq!(lines, ["+ a a:1", "+ b b:1", "+ b b:2", "+ c c:1", "- a", "- b"], "{}", watcher.name());

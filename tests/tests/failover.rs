@@ -1,5 +1,4 @@
-//! How long a cluster of three is without a leader: after SIGTERM, when the leader hands over, and after `kill -9`. The
-//! figures are printed; only bounds that no machine should miss are asserted. More: `OXETCD_FAILOVERS=50`.
+//! Measures how long a three-member cluster has no leader after SIGTERM (leadership transfer) and after `kill -9`. Timings are printed, and only generous upper bounds are asserted. Set `OXETCD_FAILOVERS=50` for more rounds.
 
 use oxetcd_tests::cluster::Seats;
 use oxetcd_tests::places::{count, our_etcd};
@@ -8,19 +7,19 @@ use oxetcd_tests::temp::TempDir;
 use std::time::{Duration, Instant};
 
 const BOUND: Duration = Duration::from_secs(10);
-/// The same for an election that may be split.
+/// Maximum failover time after a leader crash, which allows for split votes.
 const ELECTION_BOUND: Duration = Duration::from_secs(15);
-/// Who stands by himself first asks whether he would be elected; whom the leader chose does not.
+/// Logged when a member starts an election on its own. The target of a leadership transfer skips pre-vote and does not log it.
 const STANDS: &str = "became pre-candidate at term";
 
-/// How often the members but one have stood by themselves.
+/// Returns how many pre-vote campaigns the running members other than `except` have started.
 fn stood(seats: &Seats, but: usize) -> usize {
     let others = seats.running().into_iter().filter(|n| *n != but);
     others.map(|n| seats.server(n).log().matches(STANDS).count()).sum()
 }
 
 fn load(seats: &Seats) -> Recorder {
-    // Clients that soon ask somebody else: what one member keeps is not what is measured.
+    // Use a short client timeout, so that requests stuck at one member do not inflate the measured failover time.
     let habits = Habits { clients: 8, patience: Duration::from_millis(300), ..Habits::default() };
     Recorder::start(habits, seats.urls())
 }
@@ -32,7 +31,7 @@ async fn a_leader_that_is_asked_to_stop_hands_over() {
     let load = load(&seats);
     let mut handed_over = 0;
     for _ in 0..count("OXETCD_FAILOVERS", 3) {
-        load.progress(20, BOUND).await.expect("all are there");
+        load.progress(20, BOUND).await.expect("the workload stalled on a healthy cluster");
         let leader = seats.leader().await;
         let old = seats.id(leader).await;
         let before = stood(&seats, leader);
@@ -43,23 +42,23 @@ async fn a_leader_that_is_asked_to_stop_hands_over() {
             began.elapsed()
         });
         let led = loop {
-            let status = seats.status(seats.running()[0]).await.expect("it runs");
+            let status = seats.status(seats.running()[0]).await.expect("failed to get the status");
             if status.leader != 0 && status.leader != old {
                 break began.elapsed();
             }
-            assert!(began.elapsed() < BOUND, "nobody takes over\n{}", seats.logs());
+            assert!(began.elapsed() < BOUND, "no new leader was elected\n{}", seats.logs());
             tokio::task::yield_now().await;
         };
-        let gone = gone.await.expect("it stops");
-        assert!(gone < BOUND, "the process took {gone:?}");
+        let gone = gone.await.expect("the task panicked");
+        assert!(gone < BOUND, "the process took {gone:?} to exit");
         handed_over += usize::from(stood(&seats, leader) == before);
-        println!("SIGTERM: the next leader after {led:.1?}, the process gone after {gone:.1?}");
+        println!("SIGTERM: new leader after {led:.1?}, process exited after {gone:.1?}");
         seats.start(leader);
     }
-    // A machine that stands still may make one of them late.
-    assert!(handed_over > 0, "leaders went without handing over\n{}", seats.logs());
+    // Require only one clean transfer, because a machine stall can cause a regular election instead.
+    assert!(handed_over > 0, "no leader transferred leadership before exiting\n{}", seats.logs());
     let judged = judge(&seats, &load.end().await).await;
-    println!("{judged:?}, {handed_over} handed over");
+    println!("{judged:?}, {handed_over} leadership transfers");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -69,7 +68,7 @@ async fn a_leader_that_is_killed_is_replaced() {
     let load = load(&seats);
     let mut times = Vec::new();
     for _ in 0..count("OXETCD_FAILOVERS", 3) {
-        load.progress(20, BOUND).await.expect("all are there");
+        load.progress(20, BOUND).await.expect("the workload stalled on a healthy cluster");
         let leader = seats.leader().await;
         let began = Instant::now();
         seats.kill(leader);
@@ -79,10 +78,10 @@ async fn a_leader_that_is_killed_is_replaced() {
     }
     let logs = seats.logs();
     let told = [STANDS, "became leader at term", "raft.node: "].map(|text| logs.contains(text));
-    assert_eq!(told, [true; 3], "whoever looks for the cause finds elections in the log:\n{logs}");
+    assert_eq!(told, [true; 3], "elections should be logged:\n{logs}");
     times.sort_unstable();
     let at = |percent: usize| times[(times.len() * percent).div_ceil(100).max(1) - 1];
-    println!("kill -9: the next write after p50 {:.3?}, p95 {:.3?} of {}", at(50), at(95), times.len());
+    println!("kill -9: time to next write: p50 {:.3?}, p95 {:.3?} over {} rounds", at(50), at(95), times.len());
     let judged = judge(&seats, &load.end().await).await;
     println!("{judged:?}");
 }

@@ -1,5 +1,4 @@
-//! The same data directory under Go etcd and ours in turn: data, history and HashKV stay equal, and Go's offline tools
-//! find every file well. Needs `OXETCD_REFERENCE`. More: `OXETCD_FILES=200`.
+//! Runs Go etcd and oxetcd alternately on one data directory. Data, history and HashKV must be preserved, and Go's offline tools must accept the files. Requires `OXETCD_REFERENCE`. Set `OXETCD_FILES=200` for more seeds.
 
 use oxetcd_tests::history::History;
 use oxetcd_tests::places::{Reference, count, our_etcd};
@@ -10,22 +9,22 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-/// What Go's tools say of the page store, against the model.
+/// Checks the backend with Go's `bbolt` and `etcdutl`, and compares its revision and hash with the model.
 fn inspect(reference: &Reference, data: &Path, history: &History) {
     let db = data.join("member/snap/db");
     let check = stdout_of(Command::new(reference.tool("bbolt")).arg("check").arg(&db));
     assert!(check.contains("OK"), "bbolt check: {check}");
     let utl = || Command::new(reference.program("3.7", "etcdutl"));
     let status = stdout_of(utl().args(["snapshot", "status", "-w", "json"]).arg(&db));
-    let status: serde_json::Value = serde_json::from_str(&status).expect("etcdutl prints JSON");
+    let status: serde_json::Value = serde_json::from_str(&status).expect("invalid JSON");
     assert!(status["revision"].as_i64().is_some_and(|r| r > 1), "{status}");
     let hash = stdout_of(utl().args(["hashkv", "-w", "json"]).arg(&db));
-    let hash: serde_json::Value = serde_json::from_str(&hash).expect("etcdutl prints JSON");
+    let hash: serde_json::Value = serde_json::from_str(&hash).expect("invalid JSON");
     let number = |key: &str| hash[key].as_i64().unwrap_or_else(|| panic!("no {key} in {hash}"));
     let (revision, compacted) = (number("hashRevision"), number("compactRevision"));
     let model = history.hash(revision, compacted);
     assert_eq!(number("hash"), i64::from(model), "etcdutl hashkv {hash}");
-    assert_eq!(revision, history.revision, "a server that stopped has written everything to its page store");
+    assert_eq!(revision, history.revision, "a graceful shutdown should flush all writes to the backend");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -54,7 +53,7 @@ async fn one_directory_served_by_both() {
                 history.verify(&server).await;
                 server.stop();
             }
-            // The model must know what the log holds before the tools are asked about it.
+            // Restart and verify first, so that the model knows which writes reached the WAL before the files are inspected.
             let other = if rng.one_in(2) { &go } else { &ours };
             server = launch.clone().with_binary(other).start();
             history.verify(&server).await;

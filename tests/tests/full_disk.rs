@@ -1,13 +1,8 @@
-//! Disks that fill up in a cluster of three, first a follower's, then the leader's.
+//! Fills the disk of a follower and then of the leader in a three-member cluster.
 //!
-//! The member whose disk is full refuses puts (`mvcc: database space exceeded`, no alarm: it ends with the shortage), serves
-//! reads and deletes, and hands leadership over if it has it; the cluster goes on. It is only when the rest of its log is
-//! used up, too, that it ends, as any member does whose log can't be written. When there is room again, it serves as before,
-//! or is started again; nobody has lost what was acknowledged.
+//! A member with a full disk rejects puts with `mvcc: database space exceeded`. It raises no alarm, so the error clears once space is freed. It still serves reads and deletes, and transfers leadership if it is the leader. It exits only when its preallocated WAL space also runs out, and can be restarted once there is space. No acknowledged write is lost.
 //!
-//! A member of Go's (v3.7.1) ends as soon as a write to its database or its log fails (`failed to commit tx`, level fatal,
-//! a second after the first large puts), leader or not; it refuses nothing before. The others go on, and it comes back when
-//! there is room. `gos_end_instead` holds that.
+//! Go etcd (v3.7.1) rejects nothing in advance. Leader or not, it exits at the first failed backend or WAL write (`failed to commit tx`, level fatal, about a second after the first large puts). The other members continue, and it can rejoin once there is space. `go_member_exits_on_full_disk` verifies this.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::ask;
@@ -22,18 +17,18 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tonic::Status;
 
-/// Leaders stay unless the disk is why they go, also where cores are busy.
+/// A long election timeout, so that only a full disk, not CPU load, changes the leader.
 const FLAGS: [&str; 2] = ["--heartbeat-interval=100", "--election-timeout=4000"];
-/// Room for logs and databases of all that is written here, some times over.
+/// Size of each member's disk: several times the WAL and backend space that these tests need.
 const DISK_BYTES: u64 = 900 << 20;
 const VALUE_BYTES: usize = 512 << 10;
-/// More than two segments of 64 MiB: what a log can still take is less.
+/// Number of large puts that exceeds two 64 MiB segments, which is more than the preallocated WAL space.
 const BEYOND_THE_LOG: usize = 300;
 const REFUSED: &str = "etcdserver: mvcc: database space exceeded";
-/// Both spell it so, but for the first letter.
+/// The ENOSPC message without its first letter, which Rust and Go capitalize differently.
 const FULL: &str = "o space left on device";
 
-/// Three members, each on a disk of its own, and what they acknowledged: keys with the revision of their last put.
+/// Three members on separate small disks, and the last acknowledged revision of each key.
 struct Scene {
     seats: Seats,
     disks: Vec<SmallDisk>,
@@ -54,13 +49,13 @@ impl Scene {
         Some(Scene { seats, disks, acknowledged: BTreeMap::new(), _folder: folder })
     }
 
-    /// A large put through a member. Few keys, so that there is something to overwrite.
+    /// Sends a large put to a member. Cycles through ten keys so that values get overwritten.
     async fn put(&mut self, through: usize, n: usize) -> Result<(), Status> {
         let key = format!("k{}", n % 10);
         let request =
             pb::PutRequest { key: key.clone().into(), value: vec![7; VALUE_BYTES].into(), ..Default::default() };
         let done: pb::PutResponse = Wire::lazy(&self.seats.url(through), PATIENCE).unary(ask::PUT, &request).await?;
-        self.acknowledged.insert(key, done.header.expect("answers have headers").revision);
+        self.acknowledged.insert(key, done.header.expect("missing response header").revision);
         Ok(())
     }
 
@@ -71,42 +66,42 @@ impl Scene {
         }
     }
 
-    /// Puts through a member until it refuses them for want of room.
+    /// Sends puts to a member until it rejects one for lack of space.
     async fn puts_are_refused(&mut self, through: usize) {
         let end = Instant::now() + cluster::PATIENCE;
         for n in 0.. {
             match self.put(through, n).await {
                 Err(e) if e.message() == REFUSED => return,
-                other => assert!(Instant::now() < end, "{through} takes puts: {other:?}\n{}", self.seats.logs()),
+                other => assert!(Instant::now() < end, "member {through} does not reject puts: {other:?}\n{}", self.seats.logs()),
             }
         }
     }
 
-    /// Reads and deletes go on.
+    /// Asserts that a member still serves reads and deletes.
     async fn reads_and_deletes(&self, through: usize) {
         let wire = Wire::lazy(&self.seats.url(through), PATIENCE);
-        let found: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get("k1")).await.expect("a linearizable read");
+        let found: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get("k1")).await.expect("range request failed");
         assert_eq!(found.count, 1);
         let deleted: pb::DeleteRangeResponse =
-            wire.unary(ask::DELETE, &ask::delete("nothing", "")).await.expect("a delete");
+            wire.unary(ask::DELETE, &ask::delete("nothing", "")).await.expect("delete failed");
         assert_eq!(deleted.deleted, 0);
     }
 
-    /// All that was acknowledged is there, at every member, and the same.
+    /// Asserts that the members are consistent and that each has every acknowledged write.
     async fn nothing_is_lost(&self) {
         self.seats.agree().await;
         for n in self.seats.running() {
             let wire = Wire::lazy(&self.seats.url(n), PATIENCE);
             for (key, revision) in &self.acknowledged {
-                let found: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get(key)).await.expect("a read");
+                let found: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get(key)).await.expect("range request failed");
                 let there = found.kvs.first().map(|kv| kv.mod_revision);
-                // A put that was refused may have been done all the same.
+                // The stored revision may be newer, because a put that returned an error may still have been applied.
                 assert!(there >= Some(*revision), "{key} at {n}: {there:?}, acknowledged at {revision}");
             }
         }
     }
 
-    /// Who leads after `before`, which has begun to hand over.
+    /// Waits for a leader other than `before`, which is transferring leadership, and returns its index.
     async fn leader_but(&self, before: usize) -> usize {
         let end = Instant::now() + PATIENCE;
         loop {
@@ -114,14 +109,14 @@ impl Scene {
             if now != before {
                 return now;
             }
-            assert!(Instant::now() < end, "it leads on\n{}", self.seats.logs());
+            assert!(Instant::now() < end, "the leader did not change\n{}", self.seats.logs());
         }
     }
 
-    /// The member ends for want of room; it is started again when there is some.
+    /// Waits for member `n` to fail with ENOSPC, frees its disk, restarts it and checks that no write was lost.
     async fn ends_and_comes_back(&mut self, n: usize) {
         let ended = self.seats.server(n).wait_for_log(FULL, Duration::from_secs(120));
-        assert!(ended, "{n} has room after all\n{}", self.seats.logs());
+        assert!(ended, "member {n} did not run out of disk space\n{}", self.seats.logs());
         self.seats.kill(n);
         self.disks[n].clear();
         self.seats.start(n);
@@ -132,7 +127,7 @@ impl Scene {
 #[tokio::test]
 async fn a_full_disk_takes_no_member_down_before_its_log_is_used_up() {
     let Some(mut scene) = Scene::set(&our_etcd()) else { return };
-    // Little: a checkpoint that was begun while there was room must not be under way when there is none.
+    // Write only a little, so that no backend flush is in progress when the disk fills up.
     scene.load(0, 2).await;
     let leader = scene.seats.leader().await;
     let follower = (leader + 1) % 3;
@@ -141,14 +136,14 @@ async fn a_full_disk_takes_no_member_down_before_its_log_is_used_up() {
     scene.puts_are_refused(follower).await;
     scene.load(leader, 20).await;
     scene.reads_and_deletes(follower).await;
-    assert_eq!(scene.seats.leader().await, leader, "a follower's disk is nothing to the leader");
+    assert_eq!(scene.seats.leader().await, leader, "a follower's full disk should not change the leader");
     scene.disks[follower].clear();
     scene.seats.put_soon(follower, "room").await;
     scene.nothing_is_lost().await;
 
     scene.disks[leader].fill();
     scene.puts_are_refused(leader).await;
-    let handed_over = scene.seats.server(leader).wait_for_log("the disk is full: leadership goes to", PATIENCE);
+    let handed_over = scene.seats.server(leader).wait_for_log("the disk is full; transferring leadership to", PATIENCE);
     assert!(handed_over, "{}", scene.seats.logs());
     let next = scene.leader_but(leader).await;
     scene.load(next, 20).await;
@@ -175,7 +170,7 @@ async fn gos_end_instead() {
     let end = Instant::now() + PATIENCE;
     for n in 0.. {
         match scene.put(leader, n).await {
-            Ok(()) => assert!(Instant::now() < end, "the leader has room after all"),
+            Ok(()) => assert!(Instant::now() < end, "the leader did not run out of disk space"),
             Err(e) => {
                 assert_ne!(e.message(), REFUSED);
                 break;

@@ -1,4 +1,4 @@
-//! HTTP/JSON beside Go etcd 3.7: every path, errors, streams and websockets. Needs `OXETCD_REFERENCE`.
+//! Compares the HTTP/JSON gateway with Go etcd 3.7: all paths, errors, streams and WebSockets. Requires `OXETCD_REFERENCE`.
 
 use oxetcd_tests::conversations;
 use oxetcd_tests::script::gateway;
@@ -15,31 +15,31 @@ use oxetcd_tests::temp::TempDir;
 use oxetcd_tests::web;
 use std::io::{Read as _, Write as _};
 
-/// A masked text of a client (RFC 6455 section 5.2), shorter than 126 bytes; a mask of zeros changes nothing.
+/// Builds a masked WebSocket text frame (RFC 6455 section 5.2) of less than 126 bytes. The all-zero mask leaves the payload unchanged.
 fn text_frame(text: &str) -> Vec<u8> {
-    let length = u8::try_from(text.len()).ok().filter(|n| *n < 126).expect("a short text");
+    let length = u8::try_from(text.len()).ok().filter(|n| *n < 126).expect("the payload must be shorter than 126 bytes");
     [&[0x81, 0x80 | length, 0, 0, 0, 0], text.as_bytes()].concat()
 }
 
-/// One text of a server.
+/// Reads one WebSocket text frame from the server.
 fn read_text(stream: &mut impl std::io::Read) -> String {
     let mut head = [0; 2];
-    stream.read_exact(&mut head).expect("a frame");
-    assert_eq!(head[0], 0x81, "a whole text");
+    stream.read_exact(&mut head).expect("read failed");
+    assert_eq!(head[0], 0x81, "expected an unfragmented text frame");
     let length = match head[1] {
         126 => {
             let mut length = [0; 2];
-            stream.read_exact(&mut length).expect("a length");
+            stream.read_exact(&mut length).expect("read failed");
             usize::from(u16::from_be_bytes(length))
         }
         length => usize::from(length),
     };
     let mut text = vec![0; length];
-    stream.read_exact(&mut text).expect("a whole frame");
-    String::from_utf8(text).expect("text")
+    stream.read_exact(&mut text).expect("read failed");
+    String::from_utf8(text).expect("failed to read UTF-8 text")
 }
 
-/// What asks for a websocket.
+/// Headers of a WebSocket upgrade request.
 const UPGRADE: [(&str, &str); 5] = [
     ("Connection", "Upgrade"),
     ("Upgrade", "websocket"),
@@ -52,7 +52,7 @@ fn upgraded(address: &str, path: &str) -> web::Coming {
     web::open(address, "GET", path, &UPGRADE, "")
 }
 
-/// Whoever opens websockets gets no more of the member's descriptors than others.
+/// WebSockets count against the connection limit, so that they cannot exhaust the member's file descriptors.
 #[test]
 fn websockets_have_places_among_the_connections() {
     const DESCRIPTORS: usize = 200;
@@ -65,10 +65,10 @@ fn websockets_have_places_among_the_connections() {
     let address = server.client_address();
     let fields: String = UPGRADE.iter().map(|(name, value)| format!("{name}: {value}\r\n")).collect();
     let ask = |_| {
-        let mut stream = std::net::TcpStream::connect(&address).expect("the kernel takes it");
+        let mut stream = std::net::TcpStream::connect(&address).expect("failed to connect");
         let request = format!("GET /v3/watch HTTP/1.1\r\nHost: {address}\r\n{fields}\r\n");
-        stream.write_all(request.as_bytes()).expect("the kernel takes it");
-        stream.set_nonblocking(true).expect("a socket can be so");
+        stream.write_all(request.as_bytes()).expect("write failed");
+        stream.set_nonblocking(true).expect("failed to make the socket nonblocking");
         stream
     };
     let all: Vec<_> = (0..PLACES + 10).map(ask).collect();
@@ -76,14 +76,14 @@ fn websockets_have_places_among_the_connections() {
     let wait = |all: &[std::net::TcpStream], count: usize| {
         let end = std::time::Instant::now() + std::time::Duration::from_secs(120);
         while all.iter().filter(|stream| is_answered(stream)).count() < count {
-            assert!(std::time::Instant::now() < end, "{count} are to be answered");
+            assert!(std::time::Instant::now() < end, "timed out waiting for {count} upgrade responses");
             std::thread::sleep(std::time::Duration::from_millis(10));
         }
     };
     wait(&all, PLACES);
     std::thread::sleep(std::time::Duration::from_millis(300));
-    assert_eq!(all.iter().filter(|stream| is_answered(stream)).count(), PLACES, "the others wait");
-    // Whoever leaves makes room.
+    assert_eq!(all.iter().filter(|stream| is_answered(stream)).count(), PLACES, "connections beyond the limit should wait");
+    // Closing the accepted connections lets the waiting ones in.
     let (gone, left): (Vec<_>, Vec<_>) = all.into_iter().partition(is_answered);
     drop(gone);
     wait(&left, 10);
@@ -91,7 +91,7 @@ fn websockets_have_places_among_the_connections() {
     assert_eq!(web::post(&address, "/v3/kv/put", r#"{"key":"YQ==","value":"Yg=="}"#).status, 200);
 }
 
-/// The same by Go's and by our server.
+/// Runs a WebSocket session against `binary` and returns the normalized responses.
 fn websocket(binary: &std::path::Path, label: &str) -> Vec<String> {
     let folder = TempDir::new(label);
     let server = Launch::new(binary, &folder.join("data")).start();
@@ -106,16 +106,16 @@ fn websocket(binary: &std::path::Path, label: &str) -> Vec<String> {
     };
     let (head, mut watch) = upgrade("/v3/watch");
     seen.push(head);
-    watch.get_mut().write_all(&text_frame(r#"{"create_request":{"key":"Zm9v"}}"#)).expect("the server reads");
+    watch.get_mut().write_all(&text_frame(r#"{"create_request":{"key":"Zm9v"}}"#)).expect("write failed");
     seen.push(read_text(&mut watch));
     web::post(&address, "/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#);
     seen.push(read_text(&mut watch));
     let (head, mut nothing) = upgrade("/v3/nothing");
     seen.push(head);
-    nothing.get_mut().write_all(&text_frame("{}")).expect("the server reads");
+    nothing.get_mut().write_all(&text_frame("{}")).expect("write failed");
     seen.push(read_text(&mut nothing));
     let spaces = |text: String| text.replace(": ", ":").replace(", ", ",");
-    // Ids and terms are numbers that differ.
+    // Remove digits, because IDs and terms differ between servers.
     seen.into_iter().map(spaces).map(|text| text.replace(|c: char| c.is_ascii_digit(), "")).collect()
 }
 
@@ -126,7 +126,7 @@ fn websockets_carry_the_same_calls() {
     assert_eq!(websocket(&our_etcd(), "websocket-ours"), theirs);
 }
 
-/// What asked once and waits for answers that don't come holds a place, a watch and a task.
+/// An idle server-streaming call holds a connection slot, a watch and a task. These must be released when the WebSocket client disconnects.
 #[test]
 fn a_websocket_whose_client_went_away_holds_nothing() {
     let folder = TempDir::new("websocket-gone");
@@ -134,7 +134,7 @@ fn a_websocket_whose_client_went_away_holds_nothing() {
     let address = server.client_address();
     let watchers = || {
         let page = web::send(&address, "GET", "/metrics", &[], "").body;
-        oxetcd_tests::scrape::value(&page, "etcd_debugging_mvcc_watcher_total").expect("a metric")
+        oxetcd_tests::scrape::value(&page, "etcd_debugging_mvcc_watcher_total").expect("the metric is missing")
     };
     let wait = |count: f64| {
         let end = std::time::Instant::now() + std::time::Duration::from_secs(120);
@@ -144,29 +144,28 @@ fn a_websocket_whose_client_went_away_holds_nothing() {
         }
     };
     let mut observer = upgraded(&address, "/v3/election/observe").into_parts().1;
-    observer.get_mut().write_all(&text_frame(r#"{"name":"Zm9v"}"#)).expect("the server reads");
+    observer.get_mut().write_all(&text_frame(r#"{"name":"Zm9v"}"#)).expect("write failed");
     wait(1.0);
     drop(observer);
     wait(0.0);
 }
 
-/// Go's server reads on until the client hangs up, and answers nobody then (docs/COMPAT.md).
+/// Unary calls work over WebSockets. Go etcd reads until the client disconnects and so never responds (docs/COMPAT.md).
 #[test]
 fn calls_with_one_answer_are_answered_over_websockets() {
     let folder = TempDir::new("websocket-unary");
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let mut put = upgraded(&server.client_address(), "/v3/kv/put").into_parts().1;
-    // In two pieces: a text need not be a whole request.
+    // Send the request in two parts, because a request may span several WebSocket messages.
     for text in [r#"{"key":"Zm9v","#, r#""value":"YmFy"}"#] {
-        put.get_mut().write_all(&text_frame(text)).expect("the server reads");
+        put.get_mut().write_all(&text_frame(text)).expect("write failed");
     }
-    let answer: serde_json::Value = serde_json::from_str(&read_text(&mut put)).expect("JSON");
+    let answer: serde_json::Value = serde_json::from_str(&read_text(&mut put)).expect("invalid JSON");
     assert_eq!(answer["header"]["revision"], "2");
-    assert_eq!(put.read_to_end(&mut Vec::new()).ok(), Some(0), "the answer's end is the connection's");
+    assert_eq!(put.read_to_end(&mut Vec::new()).ok(), Some(0), "the server should close the connection after the response");
 }
 
-/// W2 of the walkthroughs, "any language over plain HTTP/JSON": a second process writes, reads and watches with nothing but
-/// HTTP.
+/// Walkthrough for clients without gRPC: writes, reads and watches using only HTTP and JSON.
 #[test]
 fn w2_any_language_works_over_plain_http() {
     let folder = TempDir::new("walkthrough-http");
@@ -174,7 +173,7 @@ fn w2_any_language_works_over_plain_http() {
     let address = server.client_address();
     let has_curl = std::process::Command::new("curl").arg("--version").output().is_ok();
     if !has_curl {
-        eprintln!("curl is not installed: its requests are made by hand");
+        eprintln!("curl is not installed; using the built-in HTTP client");
     }
     let curl = |path: &str, body: &str| {
         if !has_curl {
@@ -188,7 +187,7 @@ fn w2_any_language_works_over_plain_http() {
     let mut watch = web::open(&address, "POST", "/v3/watch", &[], r#"{"create_request":{"key":"bXlrZXk="}}"#);
     assert!(watch.lines(1)[0].contains(r#""created":true"#));
     curl("/v3/kv/put", r#"{"key": "bXlrZXk=", "value": "bXl2YWx1ZQ=="}"#);
-    let event: serde_json::Value = serde_json::from_str(&watch.lines(1)[0]).expect("a line is JSON");
+    let event: serde_json::Value = serde_json::from_str(&watch.lines(1)[0]).expect("invalid JSON");
     assert_eq!(event["result"]["events"][0]["kv"]["value"], "bXl2YWx1ZQ==");
     let held = curl("/v3/kv/range", r#"{"key": "bXlrZXk="}"#);
     assert_eq!((&held["count"], &held["kvs"][0]["value"]), (&"1".into(), &"bXl2YWx1ZQ==".into()));
@@ -198,7 +197,7 @@ fn w2_any_language_works_over_plain_http() {
     assert_eq!(curl("/v3/lease/keepalive", &format!(r#"{{"ID": {}}}"#, lease["ID"]))["result"]["TTL"], "600");
 }
 
-/// What is too large is refused without being gathered.
+/// An oversized JSON request is rejected without being buffered in full.
 #[test]
 fn a_request_without_end_is_refused() {
     let folder = TempDir::new("gateway-endless");
@@ -206,7 +205,7 @@ fn a_request_without_end_is_refused() {
     let body = format!(r#"{{"x":[{}"#, "{},".repeat(1 << 19));
     let reply = web::post(&server.client_address(), "/v3/kv/put", &body);
     assert_eq!((reply.status, &reply.json()["code"]), (429, &8.into()), "{}", reply.body);
-    // A stream is told so, too, and does not go on as if nothing had been asked.
+    // Streaming calls also return the error instead of silently ignoring the request.
     for path in ["/v3/watch", "/v3/lease/keepalive"] {
         let reply = web::post(&server.client_address(), path, &body);
         assert!(reply.body.contains("oxetcd: the JSON of this request needs more than"), "{path}: {}", reply.body);
@@ -254,7 +253,7 @@ fn json_may_nest_10000_levels_deep() {
         let reply = txn(r#"{"compare":[{"key":"YQ==","version":7}],"failure":[{"request_put":{"key":"YQ=="}}]}"#);
         let count = |text| reply.body.matches(text).count();
         assert_eq!((count("response_txn"), count("response_put")), (3332, 1), "{:.300}", reply.body);
-        assert_eq!(txn(r#"{"success":[{"request_put":{"key":"YQ==","x":[]}}]}"#).status, 400, "one level more");
+        assert_eq!(txn(r#"{"success":[{"request_put":{"key":"YQ==","x":[]}}]}"#).status, 400, "exceeding the nesting limit should fail");
         assert_eq!(txn(r#"{"success":1}"#).status, 400);
     });
 }

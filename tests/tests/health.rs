@@ -1,4 +1,4 @@
-//! Health and access over plain HTTP beside Go etcd 3.7. Needs `OXETCD_REFERENCE`.
+//! Compares the HTTP health endpoints and the host and CORS checks with Go etcd 3.7. Requires `OXETCD_REFERENCE`.
 
 mod checks {
     use oxetcd_tests::conversations;

@@ -1,5 +1,4 @@
-//! `kill -9` under load at random moments: every acknowledged write is there afterwards, and the whole store equals a
-//! model. More: `OXETCD_KILLS=300`.
+//! Kills the server at random points under load. After each restart, every acknowledged write must be present and the store must match a model. Set `OXETCD_KILLS=300` for more rounds.
 
 use oxetcd_tests::history::History;
 use oxetcd_tests::places::{count, our_etcd};
@@ -13,7 +12,7 @@ async fn no_acknowledged_write_is_lost() {
     let seed = count("OXETCD_SEED", 1);
     let mut rng = Rng::new(seed);
     let folder = TempDir::new("kills");
-    // Small limits, so that log cuts, snapshots, compactions and checkpoints all happen between two kills.
+    // Use small limits so that raft log truncation, raft snapshots, compactions and backend flushes all occur between kills.
     let mut launch = Launch::new(&our_etcd(), &folder.join("data")).with_flags(&[
         "--snapshot-count=200",
         "--snapshot-catchup-entries=50",
@@ -32,6 +31,6 @@ async fn no_acknowledged_write_is_lost() {
         server = launch.start();
         history.verify(&server).await;
     }
-    assert!(history.verified > kills, "the load wrote something");
+    assert!(history.verified > kills, "the workload wrote too little");
     println!("{kills} kills, {} acknowledged writes verified", history.verified);
 }

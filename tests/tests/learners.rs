@@ -1,4 +1,4 @@
-//! What a learner serves and refuses: the same as Go's, answer by answer, where `OXETCD_REFERENCE` is set.
+//! Tests which RPCs a learner serves and rejects. If `OXETCD_REFERENCE` is set, each response is compared with Go etcd's.
 
 use api::pb::{etcdserverpb as pb, grpc_health_v1 as health};
 use oxetcd_tests::ask;
@@ -15,7 +15,7 @@ const PATIENCE: Duration = Duration::from_secs(120);
 const MEMBER_ADD: &str = "/etcdserverpb.Cluster/MemberAdd";
 const PROMOTE: &str = "/etcdserverpb.Cluster/MemberPromote";
 
-/// How an answer reads, without what differs from run to run.
+/// Formats an RPC result for comparison, omitting values that vary between runs.
 fn told<A>(answer: Result<A, Status>, say: impl FnOnce(A) -> String) -> String {
     match answer {
         Ok(answer) => say(answer),
@@ -38,21 +38,21 @@ async fn first<A: Message + Default>(wire: &Wire, path: &'static str, request: &
     format!("{path}: {}", told(stream.next::<A>().await, |first| format!("a message: {}", first.is_some())))
 }
 
-/// A cluster of one, and a learner that has joined it.
+/// Starts a single-member cluster and adds a learner. Returns the voter, the learner and the learner's ID.
 async fn with_learner(folder: &Path, binary: &Path) -> (Server, Server, u64) {
     let voter = Launch::new(binary, &folder.join("voter")).start();
     let wire = Wire::connect(&voter.client_url()).await;
     for n in 0..5 {
-        wire.unary::<_, pb::PutResponse>(ask::PUT, &ask::put(&format!("k{n}"), "v")).await.expect("a put");
+        wire.unary::<_, pb::PutResponse>(ask::PUT, &ask::put(&format!("k{n}"), "v")).await.expect("put failed");
     }
     let mut launch = Launch::new(binary, &folder.join("learner"));
     (launch.client_port, launch.peer_port) = free_ports();
     let request = pb::MemberAddRequest { peer_ur_ls: vec![launch.peer_url()], is_learner: true };
-    let added: pb::MemberAddResponse = wire.unary(MEMBER_ADD, &request).await.expect("a learner more");
+    let added: pb::MemberAddResponse = wire.unary(MEMBER_ADD, &request).await.expect("failed to add the learner");
     let cluster = format!("--initial-cluster=default={},learner={}", voter.launch().peer_url(), launch.peer_url());
     let launch = launch.with_flags(&["--name=learner", "--initial-cluster-state=existing", &cluster]);
     let learner = launch.try_start().unwrap_or_else(|refusal| panic!("{refusal}"));
-    (voter, learner, added.member.expect("it").id)
+    (voter, learner, added.member.expect("the MemberAdd response has no member").id)
 }
 
 async fn conversation(binary: &Path) -> Vec<String> {
@@ -61,8 +61,8 @@ async fn conversation(binary: &Path) -> Vec<String> {
     let (to_voter, wire) = (Wire::connect(&voter.client_url()).await, Wire::connect(&learner.client_url()).await);
     let serializable = pb::RangeRequest { serializable: true, ..ask::everything() };
     let until = Instant::now() + PATIENCE;
-    while wire.unary::<_, pb::RangeResponse>(ask::RANGE, &serializable).await.expect("a list").kvs.len() < 5 {
-        assert!(Instant::now() < until, "the learner does not learn");
+    while wire.unary::<_, pb::RangeResponse>(ask::RANGE, &serializable).await.expect("list request failed").kvs.len() < 5 {
+        assert!(Instant::now() < until, "the learner did not catch up");
     }
     let mut said = vec![
         tell(&wire, ask::RANGE, &serializable, |r: pb::RangeResponse| format!("{} keys", r.kvs.len())).await,
@@ -103,7 +103,7 @@ async fn conversation(binary: &Path) -> Vec<String> {
         |r: pb::MemberPromoteResponse| format!("{} voters", r.members.iter().filter(|m| !m.is_learner).count());
     said.push(tell(&to_voter, PROMOTE, &promote, voters).await);
     said.push(tell(&to_voter, PROMOTE, &promote, voters).await);
-    // A voter serves everything, once it has heard that it is one.
+    // The former learner serves all RPCs once it has applied its promotion.
     while wire.unary::<_, pb::PutResponse>(ask::PUT, &ask::put("k", "v")).await.is_err() {
         assert!(Instant::now() < until, "the learner does not become a voter");
     }
@@ -120,7 +120,7 @@ async fn learners_answer_as_gos_do() {
     assert_eq!(refusals, 13, "{ours:#?}");
     let Some(go): Option<PathBuf> = Reference::find().map(|reference| reference.program("3.7", "etcd")) else { return };
     assert_eq!(conversation(&go).await, ours);
-    println!("learners: {} equal answers", ours.len());
+    println!("learners: {} identical responses", ours.len());
 }
 
 #[tokio::test]
@@ -129,9 +129,9 @@ async fn a_rejected_promotion_is_logged() {
     let voter = Launch::new(&our_etcd(), &folder.join("voter")).start();
     let wire = Wire::connect(&voter.client_url()).await;
     let add = pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:1".into()], is_learner: true };
-    let added: pb::MemberAddResponse = wire.unary(MEMBER_ADD, &add).await.expect("a learner");
-    let promote = pb::MemberPromoteRequest { id: added.member.expect("the learner").id };
-    wire.unary::<_, pb::MemberPromoteResponse>(PROMOTE, &promote).await.expect_err("it never started");
+    let added: pb::MemberAddResponse = wire.unary(MEMBER_ADD, &add).await.expect("failed to add the learner");
+    let promote = pb::MemberPromoteRequest { id: added.member.expect("the MemberAdd response has no member").id };
+    wire.unary::<_, pb::MemberPromoteResponse>(PROMOTE, &promote).await.expect_err("promoting an unstarted learner should fail");
     let until = Instant::now() + PATIENCE;
     while !voter.log().contains("rejecting promote learner: learner is not ready") {
         assert!(Instant::now() < until, "{}", voter.log());

@@ -1,5 +1,4 @@
-//! Leases in a cluster: asked for anywhere, kept by the leader's clock, and outliving leaders. Beside Go's members where
-//! `OXETCD_REFERENCE` is set: their followers ask our leader, and ours theirs.
+//! Tests leases in a cluster: any member accepts lease requests, the leader tracks expiry, and leases survive leader changes. If `OXETCD_REFERENCE` is set, also tests forwarding between oxetcd and Go etcd members in both directions.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::ask;
@@ -14,23 +13,23 @@ use tonic::Status;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A lease with a key; another one, if it ended before it had that.
+/// Grants a lease and attaches `key` to it. Retries with a new lease if it expires before the put.
 async fn grant(wire: &Wire, ttl: i64, key: &str) -> i64 {
     loop {
         let (request, begun) = (pb::LeaseGrantRequest { ttl, id: 0 }, Instant::now());
-        let granted: pb::LeaseGrantResponse = wire.unary(ask::GRANT, &request).await.expect("a lease");
+        let granted: pb::LeaseGrantResponse = wire.unary(ask::GRANT, &request).await.expect("lease grant failed");
         let put = pb::PutRequest { lease: granted.id, ..ask::put(key, "v") };
         let done: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &put).await;
         let may_have_ended = begun.elapsed().as_secs() >= ttl as u64;
         match done {
             Ok(_) => return granted.id,
             Err(e) if e.message() == api::Error::LeaseNotFound.message() && may_have_ended => {}
-            Err(e) => panic!("a put: {e}"),
+            Err(e) => panic!("put failed: {e}"),
         }
     }
 }
 
-/// Asked again while leaders change, as Go's members want it.
+/// Sends LeaseTimeToLive, retrying on the `leader changed` error that Go etcd members can return.
 async fn left(wire: &Wire, id: i64) -> Result<pb::LeaseTimeToLiveResponse, Status> {
     let until = Instant::now() + PATIENCE;
     loop {
@@ -44,12 +43,12 @@ async fn left(wire: &Wire, id: i64) -> Result<pb::LeaseTimeToLiveResponse, Statu
     }
 }
 
-/// The lease as everybody sees it.
+/// Asserts that every running member reports the lease with the expected TTL and key.
 async fn assert_alive(seats: &Seats, id: i64, granted_ttl: i64, key: &str) {
     for n in seats.running() {
-        let left = left(&seats.steady(n), id).await.expect("somebody keeps its time");
+        let left = left(&seats.steady(n), id).await.expect("LeaseTimeToLive failed");
         assert_eq!((left.granted_ttl, left.keys), (granted_ttl, vec![key.to_owned().into()]));
-        // A new leader adds an election timeout.
+        // A new leader extends every lease by one election timeout.
         assert!((granted_ttl - 15..=granted_ttl + 1).contains(&left.ttl), "{}", left.ttl);
     }
 }
@@ -59,20 +58,19 @@ async fn wait_until_gone(seats: &Seats, key: &str) {
     let serializable = pb::RangeRequest { serializable: true, ..ask::get(key) };
     for n in seats.running() {
         let wire = seats.steady(n);
-        while !wire.unary::<_, pb::RangeResponse>(ask::RANGE, &serializable).await.expect("a range").kvs.is_empty() {
-            assert!(Instant::now() < until, "{key} stays:\n{}", seats.logs());
+        while !wire.unary::<_, pb::RangeResponse>(ask::RANGE, &serializable).await.expect("range request failed").kvs.is_empty() {
+            assert!(Instant::now() < until, "{key} was not deleted:\n{}", seats.logs());
         }
     }
 }
 
 async fn keep_alive(stream: &mut Stream, id: i64) -> i64 {
     stream.send(&pb::LeaseKeepAliveRequest { id });
-    let kept: pb::LeaseKeepAliveResponse = stream.next().await.expect("kept").expect("an answer");
+    let kept: pb::LeaseKeepAliveResponse = stream.next().await.expect("lease keep-alive failed").expect("expected a response");
     kept.ttl
 }
 
-/// Keeps a lease of two seconds for three. False: between two answers there was more than a second, so that nobody knows
-/// whether it had to live.
+/// Renews a 2 s lease for 3 s. Returns `false` if two renewals were more than 1 s apart, because the lease may then have expired legitimately.
 async fn lives(granted: Instant, first_answer: i64, stream: &mut Stream, id: i64) -> bool {
     let until = Instant::now() + Duration::from_secs(3);
     let (mut kept, mut ttl) = (granted, first_answer);
@@ -80,14 +78,14 @@ async fn lives(granted: Instant, first_answer: i64, stream: &mut Stream, id: i64
         if kept.elapsed() > Duration::from_secs(1) {
             return false;
         }
-        assert_eq!(ttl, 2, "it was kept {:?} ago", kept.elapsed());
+        assert_eq!(ttl, 2, "unexpected TTL {:?} after the last renewal", kept.elapsed());
         kept = Instant::now();
         ttl = keep_alive(stream, id).await;
     }
     true
 }
 
-/// Seats 0 and 1 are of different kinds where there are two: one leads, the other is asked.
+/// Checks lease renewal, expiry and failover with member 0 as leader and requests sent to member 1. In a mixed cluster, these two run different implementations.
 async fn are_kept(binaries: [PathBuf; 3]) {
     let folder = TempDir::for_cluster("leases");
     let mut seats = Seats::found(&binaries, folder.path(), &[]);
@@ -96,22 +94,22 @@ async fn are_kept(binaries: [PathBuf; 3]) {
     let long = grant(&follower, 60, "long").await;
     assert_alive(&seats, long, 60, "long").await;
 
-    // A second more than it would live by itself.
+    // Keep a lease alive for one second longer than its TTL.
     let (mut stream, short) = loop {
         let begun = Instant::now();
         let short = grant(&follower, 2, "short").await;
         let request = pb::LeaseKeepAliveRequest { id: short };
         let mut stream = follower.stream(ask::KEEP_ALIVE, request.encode_to_vec().into(), &[]);
-        let first_answer: pb::LeaseKeepAliveResponse = stream.next().await.expect("kept").expect("an answer");
+        let first_answer: pb::LeaseKeepAliveResponse = stream.next().await.expect("lease keep-alive failed").expect("expected a response");
         if lives(begun, first_answer.ttl, &mut stream, short).await {
             break (stream, short);
         }
-        println!("this machine stood still: another lease");
+        println!("the test machine stalled; retrying with a new lease");
         wait_until_gone(&seats, "short").await;
     };
-    assert_eq!(keep_alive(&mut stream, 0x7777).await, 0, "unknown");
+    assert_eq!(keep_alive(&mut stream, 0x7777).await, 0, "an unknown lease should have TTL 0");
     wait_until_gone(&seats, "short").await;
-    assert_eq!(left(&follower, short).await.expect("an answer").ttl, -1);
+    assert_eq!(left(&follower, short).await.expect("expected a response").ttl, -1);
 
     seats.let_lead(0).await;
     seats.kill(0);
@@ -121,9 +119,9 @@ async fn are_kept(binaries: [PathBuf; 3]) {
     assert_alive(&seats, long, 60, "long").await;
     let expiring = grant(&seats.steady(0), 2, "expiring").await;
     wait_until_gone(&seats, "expiring").await;
-    assert_eq!(left(&seats.steady(second), expiring).await.expect("an answer").ttl, -1);
+    assert_eq!(left(&seats.steady(second), expiring).await.expect("expected a response").ttl, -1);
     let revoke = pb::LeaseRevokeRequest { id: long };
-    seats.steady(0).unary::<_, pb::LeaseRevokeResponse>(ask::REVOKE, &revoke).await.expect("revoked");
+    seats.steady(0).unary::<_, pb::LeaseRevokeResponse>(ask::REVOKE, &revoke).await.expect("lease revoke failed");
     wait_until_gone(&seats, "long").await;
     seats.agree().await;
 }
@@ -149,7 +147,7 @@ async fn a_follower_queues_a_burst_of_keepalives() {
     }
     for stream in &mut streams {
         for _ in 0..PER_STREAM {
-            let kept: pb::LeaseKeepAliveResponse = stream.next().await.expect("no refusal").expect("a response");
+            let kept: pb::LeaseKeepAliveResponse = stream.next().await.expect("the request was rejected").expect("expected a response");
             assert_eq!(kept.ttl, 600);
         }
     }

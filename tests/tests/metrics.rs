@@ -1,5 +1,4 @@
-//! `/metrics` beside Go etcd 3.7's after the same requests: names, types, labels, buckets. Every difference stands with its
-//! reason in testdata/metrics/differences.txt. Needs `OXETCD_REFERENCE`.
+//! Compares the metric names, types, labels and buckets on `/metrics` with Go etcd 3.7 after the same requests. `testdata/metrics/differences.txt` lists each known difference with its reason. Requires `OXETCD_REFERENCE`.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::cluster::{PATIENCE, Seats};
@@ -17,7 +16,7 @@ use std::time::{Duration, Instant};
 
 const DIFFERENCES: &str = include_str!("../testdata/metrics/differences.txt");
 
-/// Something of every kind, through the gateway, which counts as any client.
+/// One request of each kind. They are sent through the HTTP gateway, whose requests are counted like gRPC requests.
 const LOAD: &[(&str, &str)] = &[
     ("kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#),
     ("kv/range", r#"{"key":"Zm9v"}"#),
@@ -66,18 +65,18 @@ fn names_types_labels_and_buckets_are_go_etcds_but_for_those_explained() {
     let rows = DIFFERENCES.lines().filter(|line| !line.starts_with('#') && !line.is_empty());
     let explained: BTreeSet<String> = rows
         .map(|row| {
-            let (difference, reason) = row.split_once(" # ").expect("a difference and its reason");
+            let (difference, reason) = row.split_once(" # ").expect("expected `difference # reason`");
             assert!(!reason.trim().is_empty(), "{row} has no reason");
             difference.trim().to_owned()
         })
         .collect();
     let unexplained: Vec<_> = found.difference(&explained).collect();
     let stale: Vec<_> = explained.difference(&found).collect();
-    assert!(unexplained.is_empty() && stale.is_empty(), "not explained: {unexplained:#?}\nno longer so: {stale:#?}");
+    assert!(unexplained.is_empty() && stale.is_empty(), "unlisted differences: {unexplained:#?}\nobsolete entries: {stale:#?}");
     println!("{} differences, all explained", found.len());
 }
 
-/// Calls that are refused, and why a part of them counts.
+/// Requests that are rejected for various reasons, mixed with the setup requests that enable auth.
 const REFUSED: &[(&str, &str)] = &[
     ("kv/put", "{}"),
     ("kv/put", r#"{"key":"YQ==","lease":"99"}"#),
@@ -101,11 +100,11 @@ const REFUSED: &[(&str, &str)] = &[
     ("maintenance/alarm", "{}"),
 ];
 
-/// Series that count calls, with labels in one order, and their values.
+/// Returns the request counter series, with sorted labels, and their values.
 fn counts(page: &str) -> BTreeSet<(String, String)> {
     const COUNTS: [&str; 3] =
         ["etcd_server_request_duration_seconds_count", "grpc_server_msg_sent_total", "etcd_mvcc_range_total"];
-    // What the member itself writes comes when it likes.
+    // Ignore the member's internal cluster requests, whose timing is nondeterministic.
     let lines = page.lines().filter(|line| !line.contains("type=\"Cluster"));
     let lines = lines.filter(|line| COUNTS.iter().any(|name| line.starts_with(name)));
     let series = lines.filter_map(|line| line.rsplit_once(' ')).map(|(series, value)| {
@@ -116,7 +115,7 @@ fn counts(page: &str) -> BTreeSet<(String, String)> {
     series.collect()
 }
 
-/// … with a token that nobody gave out.
+/// Requests that are sent with an invalid auth token.
 const STRANGE: &[(&str, &str)] = &[
     ("kv/range", r#"{"key":"YQ=="}"#),
     ("kv/put", r#"{"key":"YQ=="}"#),
@@ -150,7 +149,7 @@ fn refused_calls_are_counted_as_gos() {
     }
 }
 
-/// What members of a cluster tell of one another, and of a leader that stood still.
+/// Compares peer network metrics with Go etcd's, and checks that a paused leader counts its late heartbeats.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_tell_of_one_another_as_gos_do() {
     let Some(reference) = Reference::find() else { return };
@@ -162,18 +161,18 @@ async fn members_tell_of_one_another_as_gos_do() {
         let leader = seats.leader().await;
         let address = seats.server(leader).client_address();
         let page = || web::send(&address, "GET", "/metrics", &[], "").body;
-        let late = || value(&page(), "etcd_server_heartbeat_send_failures_total").expect("it is always there");
+        let late = || value(&page(), "etcd_server_heartbeat_send_failures_total").expect("the metric is missing");
         let end = Instant::now() + PATIENCE;
         let before = late();
         while late() <= before {
-            assert!(Instant::now() < end, "a late heartbeat is counted\n{}", seats.logs());
+            assert!(Instant::now() < end, "no late heartbeat was counted\n{}", seats.logs());
             seats.server(leader).pause();
             tokio::time::sleep(Duration::from_millis(500)).await;
             seats.server(leader).signal(Signal::CONT);
         }
         pages.push(page());
     }
-    // Measured every half minute; there since the first failure.
+    // These metrics may be absent: the round-trip time is probed every 30 s, and the others appear only after a failure.
     const NOT_ALWAYS: [&str; 4] = [
         "etcd_network_peer_round_trip_time_seconds",
         "etcd_network_peer_sent_failures_total",
@@ -197,7 +196,7 @@ fn what_was_done_is_counted() {
     for (series, count) in [
         ("etcd_mvcc_put_total", 3.0),
         ("etcd_mvcc_delete_total", 1.0),
-        // One is the lock's.
+        // One of the two transactions comes from the lock request.
         ("etcd_mvcc_txn_total", 2.0),
         ("etcd_debugging_lease_granted_total", 2.0),
         ("etcd_debugging_lease_revoked_total", 1.0),
@@ -261,20 +260,20 @@ async fn streams_that_fail_are_counted_and_so_are_notifications_of_progress() {
     let counted = |series: &str| value(&web::send(&server.client_address(), "GET", "/metrics", &[], "").body, series);
     for (api, path) in [("watch", ask::WATCH), ("lease-keepalive", ask::KEEP_ALIVE)] {
         let mut stream = wire.stream(path, bytes::Bytes::from_static(b"\xff"), &[]);
-        stream.next::<pb::WatchResponse>().await.expect_err("it is no message");
+        stream.next::<pb::WatchResponse>().await.expect_err("an undecodable message should fail the stream");
         let series = format!("etcd_network_server_stream_failures_total{{API=\"{api}\",Type=\"receive\"}}");
         assert_eq!(counted(&series), Some(1.0), "{series}");
     }
     let watch = ask::create(ask::watch("k", ""));
     let mut stream = wire.stream(ask::WATCH, watch.encode_to_vec().into(), &[]);
-    stream.next::<pb::WatchResponse>().await.expect("it is created");
+    stream.next::<pb::WatchResponse>().await.expect("failed to create the watch");
     stream.send(&ask::progress());
-    stream.next::<pb::WatchResponse>().await.expect("it is told how far it is");
+    stream.next::<pb::WatchResponse>().await.expect("expected a progress notification");
     let series = "etcd_debugging_server_watch_send_loop_progress_duration_seconds_count";
     assert_eq!(counted(series), Some(1.0), "{series}");
 }
 
-/// Addresses of their own: metrics and health for everybody, HTTP without gRPC, gRPC without HTTP.
+/// Tests three separate listeners: metrics and health without a host check, HTTP only, and gRPC only.
 #[tokio::test]
 async fn metrics_and_http_can_have_addresses_of_their_own() {
     let folder = TempDir::new("metrics-apart");
@@ -298,7 +297,7 @@ async fn metrics_and_http_can_have_addresses_of_their_own() {
     assert_eq!(web::send(&http, "GET", "/health", &[("Host", "nobody.example:1")], "").status, 200);
     let wire = Wire::connect(&server.client_url()).await;
     let put: Result<pb::PutResponse, _> = wire.unary(ask::PUT, &ask::put("k", "v")).await;
-    put.expect("gRPC is served where clients listen");
+    put.expect("the client port should serve gRPC");
 }
 
 /// Prometheus' `MetricFamily`, with its metrics left encoded.
@@ -331,7 +330,7 @@ fn accept_selects_the_protobuf_format_as_in_go() {
         }
         let (mut body, mut families) = (bytes::Bytes::from(scrape(PROTOBUF).1), Vec::new());
         while !body.is_empty() {
-            families.push(EncodedFamily::decode_length_delimited(&mut body).expect("a metric family"));
+            families.push(EncodedFamily::decode_length_delimited(&mut body).expect("failed to decode a metric family"));
         }
         // Only a part of each metric is compared, because Go adds creation times.
         for (name, kind, prefix, number) in [

@@ -1,5 +1,4 @@
-//! docs/operations/migrate.md, typed as it stands: its commands are taken from the document and run, on a cluster of Go's
-//! members that becomes one of ours, and on one of ours that goes back to Go 3.6. Needs `OXETCD_REFERENCE`.
+//! Extracts and runs the commands in docs/operations/migrate.md, migrating a Go etcd cluster to oxetcd and an oxetcd cluster back to Go etcd 3.6 and 3.5. Requires `OXETCD_REFERENCE`.
 
 mod tools;
 
@@ -14,17 +13,17 @@ use tools::{Said, ask, insist, our_etcdctl, words};
 
 const DOCUMENT: &str = include_str!("../../docs/operations/migrate.md");
 
-/// The commands below a heading, without what is said of them.
+/// Returns the commands of the first code block under `heading`, without comments.
 fn commands(heading: &str) -> Vec<String> {
-    let (_, section) = DOCUMENT.split_once(&format!("\n## {heading}\n")).expect("the heading is there");
-    let section = section.split("\n## ").next().expect("at least one part");
-    let (_, block) = section.split_once("```\n").expect("a block of commands");
-    let (block, _) = block.split_once("```").expect("which ends");
-    let lines = block.lines().map(|line| line.split(" #").next().expect("at least one part").trim().to_owned());
+    let (_, section) = DOCUMENT.split_once(&format!("\n## {heading}\n")).expect("the section is missing from the document");
+    let section = section.split("\n## ").next().expect("split yields at least one item");
+    let (_, block) = section.split_once("```\n").expect("the section has no code block");
+    let (block, _) = block.split_once("```").expect("unterminated code block");
+    let lines = block.lines().map(|line| line.split(" #").next().expect("split yields at least one item").trim().to_owned());
     lines.filter(|line| !line.is_empty()).collect()
 }
 
-/// What a place holder of the document stands for.
+/// A placeholder in the document and its value.
 type Meaning = (&'static str, String);
 
 struct Typist {
@@ -44,17 +43,17 @@ impl Typist {
         self.seats.urls().iter().map(|url| url.trim_start_matches("http://").to_owned()).collect::<Vec<_>>().join(",")
     }
 
-    /// Runs a line of `etcdctl`. Answers what it printed.
+    /// Runs an `etcdctl` command from the document, asserts success and returns its stdout.
     fn etcdctl(&self, line: &str, meanings: &[Meaning]) -> String {
-        let one = self.endpoints().split(',').next().expect("somebody runs").to_owned();
+        let one = self.endpoints().split(',').next().expect("no member is running").to_owned();
         let mut line = line.replace("--endpoints=A,B,C", &format!("--endpoints={}", self.endpoints()));
         line = line.replace("--endpoints=A ", &format!("--endpoints={one} "));
         for (what, meaning) in meanings {
             line = line.replace(what, meaning);
         }
-        assert!(!line.contains('<'), "{line}: somebody must say what is meant");
+        assert!(!line.contains('<'), "{line}: unresolved placeholder");
         let arguments: Vec<String> = words(&line).into_iter().skip(1).collect();
-        // Connections between members count when they have stood for 5 s.
+        // Retry, because membership changes are rejected until the peers have been connected for 5 s.
         let until = Instant::now() + PATIENCE;
         let said = loop {
             let said = insist(|| ask(&self.etcdctl, self.folder.path(), &[], &arguments, b""));
@@ -75,7 +74,7 @@ impl Typist {
         commands("Before").iter().for_each(|line| drop(self.etcdctl(line, &[])));
     }
 
-    /// The members' seats, followers first.
+    /// Returns the indexes of the running members, with the leader last.
     async fn leader_last(&self) -> Vec<usize> {
         let leader = self.seats.leader().await;
         let running = self.seats.running().into_iter();
@@ -84,7 +83,7 @@ impl Typist {
         seats
     }
 
-    /// One member by the document's block.
+    /// Replaces the binary of member `n` by following the document's in-place steps.
     async fn exchange(&mut self, n: usize, program: &std::path::Path) {
         for line in commands("In place, one member after the other") {
             if line.starts_with("kill -TERM") {
@@ -101,7 +100,7 @@ impl Typist {
     }
 }
 
-/// A table of hashes has one hash for one revision. (Members of 3.5 say 0 for the latter.)
+/// If `line` is a `hashkv` command, asserts that all members report the same hash and revision. Go etcd 3.5 reports revision 0, which is ignored.
 fn assert_equal_hashes(line: &str, said: &Said) {
     if !line.contains("hashkv") {
         return;
@@ -131,7 +130,7 @@ async fn gos_members_become_ours_in_place_and_with_a_fresh_one() {
     with_a_fresh_member(&mut typist).await;
 }
 
-/// The block for a new machine.
+/// Follows the document's steps for replacing a member with one on a new machine.
 async fn with_a_fresh_member(typist: &mut Typist) {
     let old = typist.leader_last().await[0];
     let id = format!("{:x}", typist.seats.id(old).await);
@@ -140,7 +139,7 @@ async fn with_a_fresh_member(typist: &mut Typist) {
     for line in commands("With a fresh member") {
         if let Some(flags) = line.strip_prefix("etcd ") {
             let cluster =
-                printed.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).expect("it says so");
+                printed.lines().find_map(|line| line.strip_prefix("ETCD_INITIAL_CLUSTER=")).expect("member add did not print the variable");
             let flags =
                 flags.replace("<name>", "fresh").replace("<as member add printed it>", cluster.trim_matches('"'));
             let flags: Vec<&str> = flags.trim_end_matches(" …").split(' ').collect();
@@ -149,7 +148,7 @@ async fn with_a_fresh_member(typist: &mut Typist) {
             while !typist.etcdctl("etcdctl --endpoints=A,B,C member list", &[]).contains("started, fresh") {
                 assert!(Instant::now() < until, "{}", server.log());
             }
-            // Who answers a linearizable read has what the others have.
+            // The health check does a linearizable read, which ensures that the new member has caught up.
             let fresh = server.client_url().replace("http://", "");
             typist.etcdctl("etcdctl --endpoints=<this member> endpoint health", &[("<this member>", fresh.clone())]);
             let all = format!("{},{fresh}", typist.endpoints());
@@ -177,20 +176,20 @@ async fn our_members_become_members_of_go_3_6_and_then_3_5() {
     }
 }
 
-/// One minor version down.
+/// Downgrades the cluster by one minor version and switches all members to `program`.
 async fn go_back(typist: &mut Typist, version: &str, program: &std::path::Path) {
     for line in commands("Back to Go 3.6, and then 3.5") {
         let (line, until) = (line.replace("3.6", version), Instant::now() + PATIENCE);
-        // Storage version and target of each.
+        // Expect six matches: the storage version and the downgrade target of each of the three members.
         let told = format!("{version}.0");
         while typist.etcdctl(&line, &[]).matches(&told).count() < 6 && line.contains("endpoint status") {
-            assert!(Instant::now() < until, "the storage version stays\n{}", typist.seats.logs());
+            assert!(Instant::now() < until, "the storage version did not change\n{}", typist.seats.logs());
         }
     }
     for n in typist.leader_last().await {
         typist.exchange(n, program).await;
     }
-    // The last one ends the downgrade.
+    // The downgrade completes once the last member runs the older version.
     let until = Instant::now() + PATIENCE;
     let leader = typist.seats.leader().await;
     assert!(typist.seats.server(leader).wait_for_log("the cluster has been downgraded", PATIENCE));

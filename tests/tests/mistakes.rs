@@ -1,5 +1,4 @@
-//! What our etcdctl says about mistakes: besides etcd's own words a line for each endpoint with what was found there and what to
-//! type. One real situation a line: real servers, real certificates. And docs/operations/mistakes.md, line by line.
+//! Tests the hints that etcdctl prints for common mistakes, including those in docs/operations/mistakes.md. In addition to Go's error, etcdctl prints a diagnosis and a suggested fix per endpoint. The cases use real servers and certificates.
 
 mod tools;
 
@@ -16,15 +15,15 @@ use std::time::{Duration, Instant};
 use tools::{HINT, Said, ask, insist, our_etcdctl, until, without_hints, words};
 
 const HERE: &[&str] = &["localhost", "127.0.0.1"];
-/// Hashing is to be quick here.
+/// Sets the minimum bcrypt cost to keep password hashing fast.
 const QUICK: &str = "--bcrypt-cost=4";
 const PATIENCE: Duration = Duration::from_secs(120);
-/// An attempt ends soon; where the machine stood still, the next one may see more.
+/// A short command timeout. If a stalled machine prevents the diagnosis in that time, the test retries.
 const SOON: &str = "--command-timeout=2s";
-/// A JWT of nobody's whose claims say `{"exp":1000000000}`.
+/// An expired JWT with a dummy signature, whose only claim is `{"exp":1000000000}`.
 const ENDED_TOKEN: &str = "eyJhbGciOiJSUzI1NiJ9.eyJleHAiOjEwMDAwMDAwMDB9.c2ln";
 
-/// A mistake: how it is called here, the line, what the hints have to hold.
+/// A test case: a failing command and the strings that its hints must contain.
 struct Mistake<'a> {
     what: &'a str,
     line: String,
@@ -37,7 +36,7 @@ fn mistake<'a>(what: &'a str, line: impl Into<String>, says: &[&str]) -> Mistake
     Mistake { what, line: line.into(), input: Vec::new(), says }
 }
 
-/// Runs all lines at once: most wait for their deadline.
+/// Checks all cases concurrently, because most of them wait for their command timeout.
 fn assert_hints(folder: &Path, mistakes: &[Mistake<'_>]) {
     std::thread::scope(|scope| {
         for mistake in mistakes {
@@ -68,7 +67,7 @@ fn assert_hint(folder: &Path, mistake: &Mistake<'_>) {
             );
             return;
         }
-        assert!(Instant::now() < end, "{what}: not all of {:?} in\n{}", mistake.says, said.err);
+        assert!(Instant::now() < end, "{what}: expected all of {:?} in\n{}", mistake.says, said.err);
     }
 }
 
@@ -77,33 +76,33 @@ fn split(err: &str) -> (String, String) {
     (without_hints(err), err.split_inclusive('\n').filter(|line| line.starts_with(HINT)).collect())
 }
 
-/// A server with TLS towards clients.
+/// Starts a server with TLS on its client port.
 fn secure(folder: &Path, data: &str, pair: &Pair, flags: &[&str]) -> Server {
     let pair = pair.flags("cert-file", "key-file");
     let launch = Launch::new(&our_etcd(), &folder.join(data)).with_tls(true, false);
     launch.with_flags(&[pair[0].as_str(), pair[1].as_str()]).with_flags(flags).start()
 }
 
-/// A port that nobody listens on.
+/// Returns a local port with no listener.
 fn dead() -> u16 {
     free_ports().0
 }
 
-/// A listener that does this with each connection.
+/// Starts a TCP listener that passes each connection to `serve`, and returns its address.
 fn listener(serve: impl Fn(TcpStream) + Send + 'static) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("loopback is there");
-    let address = listener.local_addr().expect("it is bound");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
+    let address = listener.local_addr().expect("the socket has no local address");
     std::thread::spawn(move || listener.incoming().flatten().for_each(serve));
     address
 }
 
-/// A listener whose queue is full: a connection to it neither comes up nor fails.
+/// Creates a listener with a full accept backlog, so that further connection attempts hang.
 fn full_queue() -> (rustix::fd::OwnedFd, Vec<TcpStream>, SocketAddr) {
     use rustix::net::{AddressFamily, SocketType, bind, getsockname, listen, socket};
-    let socket = socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");
-    bind(&socket, &SocketAddr::from(([127, 0, 0, 1], 0))).expect("a free port");
-    listen(&socket, 0).expect("it listens");
-    let address = SocketAddr::try_from(getsockname(&socket).expect("it is bound")).expect("IPv4");
+    let socket = socket(AddressFamily::INET, SocketType::STREAM, None).expect("failed to create a socket");
+    bind(&socket, &SocketAddr::from(([127, 0, 0, 1], 0))).expect("failed to bind the socket");
+    listen(&socket, 0).expect("failed to listen");
+    let address = SocketAddr::try_from(getsockname(&socket).expect("the socket has no local address")).expect("invalid IP address");
     let mut waiting = Vec::new();
     while let Ok(stream) = TcpStream::connect_timeout(&address, Duration::from_millis(500)) {
         waiting.push(stream);
@@ -116,8 +115,8 @@ fn a_wrong_address_is_told_from_a_silent_one() {
     let folder = TempDir::new("mistakes-address");
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let (here, dead) = (server.client_address(), dead());
-    let silent = TcpListener::bind("127.0.0.1:0").expect("loopback is there");
-    let silent = silent.local_addr().expect("it is bound");
+    let silent = TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
+    let silent = silent.local_addr().expect("the socket has no local address");
     let web = listener(|mut stream| {
         let _ = stream.read(&mut [0; 1024]);
         let _ = stream.write_all(b"HTTP/1.0 400 Bad Request\r\n\r\n");
@@ -132,7 +131,7 @@ fn a_wrong_address_is_told_from_a_silent_one() {
                 "refused",
                 put(&format!("127.0.0.1:{dead}")),
                 &[
-                    &format!("hint: 127.0.0.1:{dead}: nobody listens there (connection refused)"),
+                    &format!("hint: 127.0.0.1:{dead}: connection refused;"),
                     "--endpoints=HOST:2379",
                 ],
             ),
@@ -141,42 +140,42 @@ fn a_wrong_address_is_told_from_a_silent_one() {
                 "each endpoint has its line",
                 put(&format!("127.0.0.1:{dead},{web}")),
                 &[
-                    &format!("hint: 127.0.0.1:{dead}: nobody listens there"),
-                    &format!("hint: {web}: an HTTP server that is no etcd"),
+                    &format!("hint: 127.0.0.1:{dead}: connection refused;"),
+                    &format!("hint: {web}: this HTTP server is not an etcd"),
                 ],
             ),
-            mistake("no host of that name", put("nowhere..invalid:2379"), &["nowhere..invalid has no address"]),
-            mistake("no port", put("localhost"), &["no host and port", "--endpoints=localhost:2379"]),
-            mistake("no way", put("255.255.255.255:2379"), &["hint: 255.255.255.255:2379: no way leads there"]),
+            mistake("no host of that name", put("nowhere..invalid:2379"), &["cannot resolve nowhere..invalid"]),
+            mistake("no port", put("localhost"), &["not in HOST:PORT form", "--endpoints=localhost:2379"]),
+            mistake("unreachable host", put("255.255.255.255:2379"), &["hint: 255.255.255.255:2379: host unreachable"]),
             mistake("no socket file", put("unix:///no/such/socket"), &["no such socket file"]),
             mistake(
                 "a queue that is full",
                 put(&full.to_string()) + " --dial-timeout=500ms",
                 &["no connection within 500ms", "--dial-timeout=10s"],
             ),
-            mistake("no word", put(&silent.to_string()) + " --dial-timeout=500ms", &["said nothing for 500ms"]),
-            mistake("a web server", put(&web.to_string()), &["an HTTP server that is no etcd"]),
+            mistake("silent server", put(&silent.to_string()) + " --dial-timeout=500ms", &["sent nothing for 500ms"]),
+            mistake("a web server", put(&web.to_string()), &["this HTTP server is not an etcd"]),
             mistake(
                 "a web server, with TLS",
                 put(&format!("https://{web}")) + " --insecure-skip-tls-verify",
-                &["an HTTP server that is no etcd"],
+                &["this HTTP server is not an etcd"],
             ),
-            mistake("a closed door", put(&closing.to_string()), &["closed the connection without a word"]),
+            mistake("connection closed immediately", put(&closing.to_string()), &["closed the connection without responding"]),
             mistake(
                 "TLS to a plain server",
                 put(&format!("https://{here}")) + " --insecure-skip-tls-verify",
-                &["speaks plain text, not TLS", &format!("--endpoints=http://{here}")],
+                &["does not use TLS", &format!("--endpoints=http://{here}")],
             ),
             mistake(
                 "health",
                 format!("--endpoints=127.0.0.1:{dead} {SOON} endpoint health"),
-                &["nobody listens there"],
+                &["connection refused; start the member"],
             ),
         ],
     );
     let fine =
         insist(|| ask(&our_etcdctl(), folder.path(), &[], &words(&put(&format!("127.0.0.1:{dead},{here}"))), b""));
-    assert!(fine.code == Some(0) && !fine.err.contains(HINT), "who succeeds needs no hint: {fine:?}");
+    assert!(fine.code == Some(0) && !fine.err.contains(HINT), "the command should succeed without a hint: {fine:?}");
 }
 
 #[test]
@@ -204,45 +203,45 @@ fn each_fault_of_a_certificate_has_its_cure() {
             mistake(
                 "plain text to TLS",
                 put(format!("http://{bare}"), ""),
-                &["speaks TLS, not plain text", &format!("--endpoints=https://{bare} --cacert=FILE")],
+                &["the server requires TLS", &format!("--endpoints=https://{bare} --cacert=FILE")],
             ),
-            mistake("no scheme", put(bare.clone(), ""), &["speaks TLS", &format!("--endpoints=https://{bare}")]),
-            mistake("no authority", put(server.client_url(), ""), &["--cacert=FILE"]),
+            mistake("no scheme", put(bare.clone(), ""), &["requires TLS", &format!("--endpoints=https://{bare}")]),
+            mistake("no CA", put(server.client_url(), ""), &["--cacert=FILE"]),
             mistake(
-                "another authority",
+                "wrong CA",
                 put(server.client_url(), "--cacert=other-ca.crt"),
-                &["signed by \"ca\", who is not in other-ca.crt", "--cacert=FILE"],
+                &["signed by \"ca\", which is not in other-ca.crt", "--cacert=FILE"],
             ),
-            mistake("an ended certificate", late, &["its certificate ended 3 days ago, at 20", "(it began at 20"]),
-            mistake("an early certificate", young, &["its certificate counts from 20", "a clock may be wrong"]),
+            mistake("expired certificate", late, &["server certificate expired 3 days ago, at 20", "(valid from 20"]),
+            mistake("certificate not yet valid", young, &["server certificate is not valid before 20", "a clock may be wrong"]),
             mistake(
-                "another's certificate",
+                "certificate for another host",
                 misnamed,
                 &[
-                    "its certificate is for one.example.com, 10.0.0.7, not for 127.0.0.1",
+                    "server certificate is valid for one.example.com, 10.0.0.7, not for 127.0.0.1",
                     "--endpoints=https://one.example.com:PORT",
                 ],
             ),
             mistake(
                 "no client certificate",
                 put(strict.client_url(), "--cacert=ca.crt"),
-                &["wants a client certificate", "--cert=FILE --key=FILE"],
+                &["requires a client certificate", "--cert=FILE --key=FILE"],
             ),
             mistake(
-                "a client certificate of another's",
+                "client certificate from an untrusted CA",
                 put(strict.client_url(), &shows("stranger")),
-                &["refused the certificate of stranger.crt, which \"other-ca\" has signed"],
+                &["rejected the client certificate stranger.crt, which is signed by \"other-ca\""],
             ),
             mistake(
-                "an ended client certificate",
+                "expired client certificate",
                 put(strict.client_url(), &shows("late-client")),
-                &["refused the certificate of late-client.crt, which ended 3 days ago"],
+                &["rejected the client certificate late-client.crt, which expired 3 days ago"],
             ),
         ],
     );
 }
 
-/// Runs lines that have to succeed.
+/// Runs etcdctl commands and asserts that they succeed.
 fn done(folder: &Path, endpoint: &str, lines: &[&str]) {
     for line in lines {
         let said = insist(|| ask(&our_etcdctl(), folder, &[], &words(&format!("--endpoints={endpoint} {line}")), b""));
@@ -272,12 +271,12 @@ fn what_a_user_may_not_do_names_who_may() {
     assert_hints(
         folder.path(),
         &[
-            mistake("no user", line("get a"), &["authentication is on; type --user=NAME"]),
-            mistake("no password", line("--user=bob get a"), &["--user came without a password"]),
+            mistake("no user", line("get a"), &["authentication is enabled; pass --user=NAME"]),
+            mistake("no password", line("--user=bob get a"), &["--user has no password"]),
             mistake(
-                "another password",
+                "wrong password",
                 line("--user=bob:othersecret get a"),
-                &["no user \"bob\", or the password is another"],
+                &["\"bob\" does not exist, or the password is wrong"],
             ),
             mistake(
                 "no permission to write",
@@ -292,7 +291,7 @@ fn what_a_user_may_not_do_names_who_may() {
             mistake(
                 "not root",
                 line(&format!("{bob} role add writer")),
-                &["lacks the role root", "`etcdctl role add`"],
+                &["lacks the root role", "`etcdctl role add`"],
             ),
             Mistake {
                 input: b"\nput a b\n\n\n".to_vec(),
@@ -305,18 +304,18 @@ fn what_a_user_may_not_do_names_who_may() {
             mistake(
                 "another cluster's token",
                 line("--auth-jwt-token=secret.7 get a"),
-                &["does not take the token", "--auth-jwt-token"],
+                &["rejected the token", "--auth-jwt-token"],
             ),
             mistake(
-                "an ended token",
+                "expired token",
                 line(&format!("--auth-jwt-token={ENDED_TOKEN} get a")),
-                &["the token ended at 2001-09-09T01:46:40Z"],
+                &["the token expired at 2001-09-09T01:46:40Z"],
             ),
         ],
     );
 }
 
-/// Puts until the database is full.
+/// Sends puts until the backend quota is exceeded.
 fn fill(folder: &Path, endpoint: &str) {
     let value = vec![b'v'; 100_000];
     until("a full database", || {
@@ -346,12 +345,12 @@ fn what_is_too_large_or_full_is_told_with_sizes_and_flags() {
             "too large for the client",
             3 << 20,
             "put a",
-            &["the request has 3145736 bytes, and this client sends 2097152", "--max-request-bytes=3145736"],
+            &["the request has 3145736 bytes, but the client's send limit is 2097152", "--max-request-bytes=3145736"],
         ),
         mistake(
-            "an answer too large",
+            "response too large",
             line("--max-request-bytes=9 --max-recv-bytes=10 get large"),
-            &["this client takes 10 (--max-recv-bytes)"],
+            &["receive limit is 10; pass --max-recv-bytes="],
         ),
     ];
     assert_hints(folder.path(), &mistakes);
@@ -381,14 +380,14 @@ fn members_without_a_leader_and_learners_are_told_from_slow_ones() {
                     "lost quorum",
                     format!("--endpoints={left},{gone} {SOON} put a b"),
                     &[
-                        &format!("hint: {left}: this member runs and knows no leader"),
+                        &format!("hint: {left}: this member is running but has no leader"),
                         &format!("etcdctl --endpoints={left},{gone} check doctor"),
                     ],
                 ),
                 mistake(
                     "lost quorum, health",
                     format!("--endpoints={left} {SOON} endpoint health"),
-                    &["knows no leader"],
+                    &["is running but has no leader"],
                 ),
                 mistake(
                     "a learner",
@@ -402,7 +401,7 @@ fn members_without_a_leader_and_learners_are_told_from_slow_ones() {
     });
 }
 
-/// etcd's own words stay Go's: the last line of both tools' errors, and the exit codes.
+/// Hints do not change the last error line or the exit code, which must match Go etcdctl's.
 #[test]
 fn last_error_line_and_exit_code_are_gos() {
     let Some(reference) = Reference::find() else { return };
@@ -429,7 +428,7 @@ fn last_error_line_and_exit_code_are_gos() {
     }
 }
 
-/// What was typed for the v2 API is refused as Go refuses it, with one line more.
+/// v2 commands and flags fail as in Go etcdctl, with an added hint that names the v3 replacement.
 #[test]
 fn who_knows_the_v2_api_is_told_what_to_type_today() {
     let folder = TempDir::new("mistakes-v2");
@@ -450,18 +449,18 @@ fn who_knows_the_v2_api_is_told_what_to_type_today() {
         let hints: Vec<&str> = said.err.lines().filter(|line| line.starts_with(HINT)).collect();
         assert!(said.code == Some(1) && said.err.contains("Error: unknown"), "{line}: {said:?}");
         let [hint] = hints[..] else { panic!("{line}: {said:?}") };
-        assert!(hint.starts_with(&format!("{HINT}{old} is gone; today: ")) && hint.contains(today), "{line}: {hint}");
+        assert!(hint.starts_with(&format!("{HINT}{old} was removed; replacement: ")) && hint.contains(today), "{line}: {hint}");
     }
     let said = ask(&our_etcdctl(), folder.path(), &[], &words("nonsense --bogus"), b"");
     assert_eq!(said.err, without_hints(&said.err));
 }
 
-/// Commands that answer once have a limit, also those that wait for ever in Go.
+/// `--command-timeout` applies to all one-shot commands, including those that wait forever in Go etcdctl.
 #[test]
 fn a_command_takes_no_longer_than_it_may() {
     let folder = TempDir::new("mistakes-limit");
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("loopback is there");
-    let silent = silent.local_addr().expect("it is bound");
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
+    let silent = silent.local_addr().expect("the socket has no local address");
     for (line, code, input) in [
         ("txn", 1, "\n\n\n"),
         ("lease list", 2, ""),
@@ -477,7 +476,7 @@ fn a_command_takes_no_longer_than_it_may() {
     }
 }
 
-/// Commands without a limit wait, as Go's do; but they say what for.
+/// Long-running commands wait for an unreachable server, as in Go etcdctl, but print a hint that explains the wait.
 #[test]
 fn who_waits_for_ever_is_told_what_for() {
     let folder = TempDir::new("mistakes-waiting");
@@ -487,31 +486,31 @@ fn who_waits_for_ever_is_told_what_for() {
         let mut command = std::process::Command::new(our_etcdctl());
         command.args([SOON, &format!("--endpoints={endpoint}")]).args(words(line)).stdin(std::process::Stdio::null());
         command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
-        command.spawn().expect("etcdctl runs")
+        command.spawn().expect("failed to run the command")
     };
     let mut all = ["watch key", "lock name true"].map(waiting);
     for child in &mut all {
-        let mut lines = std::io::BufReader::new(child.stderr.take().expect("it is piped")).lines();
-        let hint = lines.find_map(|line| line.ok().filter(|line| line.starts_with(HINT))).expect("a hint comes");
+        let mut lines = std::io::BufReader::new(child.stderr.take().expect("stdio should be piped")).lines();
+        let hint = lines.find_map(|line| line.ok().filter(|line| line.starts_with(HINT))).expect("etcdctl printed no hint");
         assert!(hint.contains(&endpoint) && hint.contains("refused"), "{hint}");
     }
-    // They go on waiting, and end well when somebody is there.
+    // The commands keep waiting, and succeed once the server starts.
     let server = launch.start();
     let [mut watch, lock] = all;
-    let done = lock.wait_with_output().expect("it ends");
+    let done = lock.wait_with_output().expect("failed to wait for the process");
     assert!(done.status.success(), "{done:?}");
-    let mut shown = std::io::BufReader::new(watch.stdout.take().expect("it is piped")).lines();
-    // When the watch begins is its affair: somebody puts until it shows one.
+    let mut shown = std::io::BufReader::new(watch.stdout.take().expect("stdio should be piped")).lines();
+    // The watch starts at an unknown time, so keep sending puts until it prints an event.
     let seen = std::thread::scope(|scope| {
         let first = scope.spawn(move || shown.next());
         while !first.is_finished() {
             ask(&our_etcdctl(), folder.path(), &[], &words(&format!("--endpoints={endpoint} put key more")), b"");
         }
-        first.join().expect("no panic")
+        first.join().expect("the thread panicked")
     });
-    assert_eq!(seen.expect("a line").expect("text"), "PUT");
-    watch.kill().expect("it runs");
-    watch.wait().expect("it was killed");
+    assert_eq!(seen.expect("an expected output line is missing").expect("failed to read UTF-8 text"), "PUT");
+    watch.kill().expect("failed to signal the process");
+    watch.wait().expect("failed to wait for the process");
     server.stop();
 }
 
@@ -538,7 +537,7 @@ fn hints_are_omitted_where_a_script_parses_them() {
     assert!(!has_hint(&[], "$CTL ls 2>&1"));
     assert!(has_hint(&[("OXETCD_HINTS", "always")], "$CTL ls 2>&1"));
     if std::process::Command::new("script").arg("--version").output().is_err() {
-        oxetcd_tests::skipped!("no `script` to make a terminal with");
+        oxetcd_tests::skipped!("`script` is not installed; it is needed to create a pseudo-terminal");
         return;
     }
     let on_terminal = |flags: &str| has_hint(&[], &format!("script -qefc '{failing} {flags}' /dev/null"));

@@ -1,5 +1,4 @@
-//! What is made for those who install: tarball, Debian package, container image, unit, certificates, examples for
-//! Kubernetes. Some of it needs root; those tests say so where they are skipped.
+//! Tests the release artifacts: tarball, Debian package, container image, systemd unit, certificate script and Kubernetes examples. Tests that need root report themselves as skipped without it.
 
 mod tools;
 
@@ -21,14 +20,14 @@ use std::time::Duration;
 
 const PATIENCE: Duration = Duration::from_secs(120);
 const PROGRAMS: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
-/// 2001-09-09: a time that nothing has by chance.
+/// A fixed `SOURCE_DATE_EPOCH` (2001-09-09) that cannot be confused with a real file time.
 const EPOCH: &str = "1000000000";
 
 fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Whether this test may run programs apart from the machine: root in a container often may not.
+/// Returns whether this process can create mount and PID namespaces, which root in a container often cannot. If not, reports a skip.
 fn may_set_apart(what: &str) -> bool {
     let tried = || run(Command::new("unshare").args(["--mount", "--pid", "--fork", "true"])).status.success();
     let may = is_root() && there_is("unshare") && tried();
@@ -42,7 +41,7 @@ fn there_is(program: &str) -> bool {
     Command::new(program).arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status().is_ok()
 }
 
-/// Our three programs without what only debuggers read: archives of them are made quickly.
+/// Returns a directory with the three binaries, stripped of debug info so that archiving them is fast.
 fn programs() -> &'static Path {
     static FOLDER: OnceLock<TempDir> = OnceLock::new();
     let folder = FOLDER.get_or_init(|| {
@@ -52,7 +51,7 @@ fn programs() -> &'static Path {
         for (name, from) in [("etcd", etcd), ("etcdctl", others.join("etcdctl")), ("etcdutl", others.join("etcdutl"))] {
             let to = folder.join(name);
             if !there_is("strip") || !run(Command::new("strip").arg("-o").arg(&to).arg(&from)).status.success() {
-                fs::copy(&from, &to).expect("a copy");
+                fs::copy(&from, &to).expect("failed to copy the file");
             }
         }
         folder
@@ -60,7 +59,7 @@ fn programs() -> &'static Path {
     folder.path()
 }
 
-/// `xtask release KINDS`, and the folder it filled.
+/// Runs `xtask release` for the given artifact kinds and returns the output directory.
 fn release(label: &str, kinds: &[&str]) -> TempDir {
     let out = TempDir::new(label);
     let mut xtask = Command::new(built(&["xtask"]).join("xtask"));
@@ -69,9 +68,9 @@ fn release(label: &str, kinds: &[&str]) -> TempDir {
     out
 }
 
-/// The one file there whose name ends so.
+/// Returns the only file in a directory whose name ends with `suffix`.
 fn found(folder: &Path, end: &str) -> PathBuf {
-    let names = fs::read_dir(folder).expect("a folder").map(|entry| entry.expect("an entry").path());
+    let names = fs::read_dir(folder).expect("failed to list the directory").map(|entry| entry.expect("failed to read a directory entry").path());
     let mut fitting: Vec<PathBuf> = names.filter(|path| path.to_string_lossy().ends_with(end)).collect();
     assert_eq!(fitting.len(), 1, "{end}: {fitting:?}");
     fitting.remove(0)
@@ -83,7 +82,7 @@ fn sum(file: &Path) -> String {
 }
 
 fn unpack(archive: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
+    fs::create_dir_all(to).expect("failed to create the directory");
     stdout_of(Command::new("tar").arg("-xf").arg(archive).arg("-C").arg(to));
 }
 
@@ -91,13 +90,13 @@ fn unpack(archive: &Path, to: &Path) {
 fn w1_the_tarball_installs_as_tutorials_do_it_and_is_the_same_each_time() {
     let out = release("tarball", &["tarball"]);
     let tarball = found(out.path(), ".tar.gz");
-    let sums = fs::read_to_string(out.join("SHA256SUMS")).expect("sums");
-    let name = tarball.file_name().expect("a name").to_string_lossy().into_owned();
+    let sums = fs::read_to_string(out.join("SHA256SUMS")).expect("failed to read the file");
+    let name = tarball.file_name().expect("the path has no file name").to_string_lossy().into_owned();
     assert_eq!(sums, format!("{}  {name}\n", sum(&tarball)));
     assert!(name.starts_with("etcd-v3.7.5-oxetcd.") && name.contains("-linux-"), "{name}");
     assert_eq!(sum(&found(release("tarball-again", &["tarball"]).path(), ".tar.gz")), sum(&tarball));
 
-    // W1, with its own folder for /usr/local/bin: no other name in the tarball may begin with `etcd`.
+    // Install as the tutorials do, with `bin` standing in for /usr/local/bin. They move `etcd*`, so only the binaries may match that pattern.
     let line = "tar -xf etcd-v*.tar.gz && mkdir bin && mv etcd-v*-linux-*/etcd* bin/ && ls bin && ls etcd-v*/README.md";
     let shown = stdout_of(Command::new("sh").arg("-c").arg(line).current_dir(out.path()));
     assert_eq!(shown.lines().take(3).collect::<Vec<_>>(), PROGRAMS);
@@ -110,9 +109,9 @@ fn w1_the_tarball_installs_as_tutorials_do_it_and_is_the_same_each_time() {
     assert_links(&out.join(folder), "README.md");
 }
 
-/// Files that a document links to are beside it.
+/// Asserts that every relative link in a Markdown document points to an existing file.
 fn assert_links(root: &Path, document: &str) {
-    let words = fs::read_to_string(root.join(document)).expect("the document");
+    let words = fs::read_to_string(root.join(document)).expect("failed to read the file");
     let links = words.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link);
     for link in links.filter(|link| !link.contains("://") && !link.starts_with('#')) {
         let path = link.split('#').next().unwrap_or_default();
@@ -140,7 +139,7 @@ fn a_release_for_a_machine_that_cannot_be_built_for_says_what_is_missing() {
 #[test]
 fn the_debian_package_is_one_by_dpkgs_lights_and_installs() {
     if !there_is("dpkg-deb") {
-        oxetcd_tests::skipped!("no dpkg-deb here");
+        oxetcd_tests::skipped!("dpkg-deb is not installed");
         return;
     }
     let out = release("deb", &["deb"]);
@@ -152,7 +151,7 @@ fn the_debian_package_is_one_by_dpkgs_lights_and_installs() {
 
     let root = out.join("root");
     stdout_of(Command::new("dpkg-deb").arg("-R").arg(&deb).arg(&root));
-    assert_eq!(fs::read_to_string(root.join("DEBIAN/conffiles")).expect("conffiles"), "/etc/default/etcd\n");
+    assert_eq!(fs::read_to_string(root.join("DEBIAN/conffiles")).expect("failed to read the file"), "/etc/default/etcd\n");
     for path in ["etc/default/etcd", "usr/lib/systemd/system/etcd.service", "usr/lib/sysusers.d/etcd.conf"] {
         assert_eq!(mode(&root.join(path)), 0o644, "{path}");
     }
@@ -161,13 +160,13 @@ fn the_debian_package_is_one_by_dpkgs_lights_and_installs() {
     {
         assert_eq!(mode(&root.join(path)), 0o755, "{path}");
     }
-    let completions = fs::read(root.join("usr/share/bash-completion/completions/etcdctl")).expect("completions");
+    let completions = fs::read(root.join("usr/share/bash-completion/completions/etcdctl")).expect("failed to read the file");
     assert_eq!(text(&completions), stdout_of(Command::new(programs().join("etcdctl")).args(["completion", "bash"])));
     let manuals =
-        fs::read_dir(source("docs/man")).map(|pages| pages.map(|page| page.expect("a page").path()).collect());
+        fs::read_dir(source("docs/man")).map(|pages| pages.map(|page| page.expect("failed to read a directory entry").path()).collect());
     for page in manuals.unwrap_or_else(|_| Vec::new()) {
-        let section = page.extension().expect("a section").to_string_lossy();
-        let name = page.file_name().expect("a name").to_string_lossy();
+        let section = page.extension().expect("the man page has no section suffix").to_string_lossy();
+        let name = page.file_name().expect("the path has no file name").to_string_lossy();
         let packed = root.join(format!("usr/share/man/man{section}/{name}.gz"));
         assert!(packed.is_file(), "{name} is not in the package");
     }
@@ -181,7 +180,7 @@ fn mode(path: &Path) -> u32 {
     fs::metadata(path).unwrap_or_else(|e| panic!("{}: {e}", path.display())).permissions().mode() & 0o7777
 }
 
-/// dpkg installs, removes and purges it in a copy of this machine that nothing of comes back from.
+/// Installs and purges the package with dpkg in a throwaway overlay of the host's root file system.
 fn install(deb: &Path, out: &TempDir) {
     let script = format!(
         "set -e
@@ -207,7 +206,7 @@ fn install(deb: &Path, out: &TempDir) {
     if !may_set_apart("installing the package") {
         return;
     }
-    fs::create_dir(out.join("overlay")).expect("a folder");
+    fs::create_dir(out.join("overlay")).expect("failed to create the directory");
     let line = format!("exec 3<{} && {script}", deb.display());
     let said = run(Command::new("unshare").args(["--mount", "sh", "-c", &line]));
     if said.status.code() == Some(77) {
@@ -231,24 +230,24 @@ fn w1_the_unit_is_one_by_systemds_lights_and_its_flags_are_ours() {
         assert!(unit.lines().any(|given| given == line), "no {line} in the unit");
     }
     for (variable, _) in variables(&unit).chain(variables(&read_source("packaging/debian/default"))) {
-        assert!(flags_of_ours().contains(&flag_of(variable)), "{variable} is no variable of ours");
+        assert!(flags_of_ours().contains(&flag_of(variable)), "{variable} does not correspond to a server flag");
     }
     if !there_is("systemd-analyze") {
-        oxetcd_tests::skipped!("no systemd-analyze here");
+        oxetcd_tests::skipped!("systemd-analyze is not installed");
         return;
     }
-    // It looks for the program in the places that systemd looks in.
+    // Use an absolute `ExecStart` path, because `systemd-analyze` looks for the binary only in systemd's search path.
     let folder = TempDir::new("unit");
     let file = folder.join("etcd.service");
     let program = format!("ExecStart={} $DAEMON_ARGS", programs().join("etcd").display());
-    fs::write(&file, unit.replace("ExecStart=etcd $DAEMON_ARGS", &program)).expect("the test's own folder");
+    fs::write(&file, unit.replace("ExecStart=etcd $DAEMON_ARGS", &program)).expect("failed to write the file");
     let said = run(Command::new("systemd-analyze").args(["--man=no", "verify"]).arg(&file));
     let complaints = text(&said.stderr);
     let ours: Vec<&str> = complaints.lines().filter(|line| line.contains("etcd.service")).collect();
     assert!(ours.is_empty(), "{ours:#?}");
 }
 
-/// `ETCD_X=value` as assignments, also commented out ones.
+/// Returns the `ETCD_X=value` assignments in a file, including commented-out ones.
 fn variables(file: &str) -> impl Iterator<Item = (&str, &str)> {
     let lines = file.lines().map(|line| line.trim_start_matches('#').trim_start_matches("Environment="));
     lines.filter(|line| line.starts_with("ETCD_")).filter_map(|line| line.split_once('='))
@@ -258,7 +257,7 @@ fn flag_of(variable: &str) -> String {
     variable.trim_start_matches("ETCD_").to_lowercase().replace('_', "-")
 }
 
-/// What `etcd --help` lists.
+/// Returns the flag names listed by `etcd --help`.
 fn flags_of_ours() -> &'static BTreeSet<String> {
     static FLAGS: OnceLock<BTreeSet<String>> = OnceLock::new();
     FLAGS.get_or_init(|| {
@@ -271,8 +270,8 @@ fn flags_of_ours() -> &'static BTreeSet<String> {
 #[test]
 fn w1_systemd_is_told_when_the_member_serves() {
     let folder = TempDir::new("notify");
-    let socket = UnixDatagram::bind(folder.join("notify")).expect("a socket");
-    socket.set_read_timeout(Some(PATIENCE)).expect("a nonzero timeout is valid");
+    let socket = UnixDatagram::bind(folder.join("notify")).expect("failed to bind the socket");
+    socket.set_read_timeout(Some(PATIENCE)).expect("failed to set the read timeout");
     let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
     launch.env.insert("NOTIFY_SOCKET".into(), folder.join("notify").display().to_string());
     let server = launch.start();
@@ -282,43 +281,43 @@ fn w1_systemd_is_told_when_the_member_serves() {
     assert_eq!(mode(&folder.join("data")), 0o700);
 }
 
-/// A root file system with this machine's shell and mv, and what these and our programs are linked with.
+/// Builds a root file system archive with the host's `sh` and `mv`, and the shared libraries that they and the oxetcd binaries need.
 fn rootfs(folder: &TempDir) -> PathBuf {
     let root = folder.join("base");
-    fs::create_dir_all(root.join("bin")).expect("a folder");
+    fs::create_dir_all(root.join("bin")).expect("failed to create the directory");
     let mut needed: BTreeSet<PathBuf> = BTreeSet::new();
     let ours = PROGRAMS.map(|name| ("", programs().join(name)));
     for (name, program) in [("sh", "/bin/sh".into()), ("mv", "/bin/mv".into())].into_iter().chain(ours) {
         let said = stdout_of(Command::new("ldd").arg(&program));
         needed.extend(said.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from));
         if !name.is_empty() {
-            fs::copy(&program, root.join("bin").join(name)).expect("a copy");
+            fs::copy(&program, root.join("bin").join(name)).expect("failed to copy the file");
         }
     }
     for library in needed {
-        let to = root.join(library.strip_prefix("/").expect("it begins so"));
+        let to = root.join(library.strip_prefix("/").expect("the path should be absolute"));
         fs::create_dir_all(to.parent().expect("a folder")).expect("a folder");
-        fs::copy(&library, to).expect("a copy");
+        fs::copy(&library, to).expect("failed to copy the file");
     }
     let archive = folder.join("rootfs.tar.gz");
     stdout_of(Command::new("tar").arg("-czf").arg(&archive).arg("-C").arg(&root).arg("."));
     archive
 }
 
-/// An image, read as a loader reads it: its configuration, and its root file system below `to`.
+/// Verifies an OCI image's digests, extracts its layers into `to` and returns its configuration.
 fn opened(image: &Path, folder: &TempDir, to: &Path) -> Value {
-    let layout = folder.join(&format!("{}.d", image.file_name().expect("a name").to_string_lossy()));
+    let layout = folder.join(&format!("{}.d", image.file_name().expect("the path has no file name").to_string_lossy()));
     unpack(image, &layout);
     let json = |path: &str| -> Value {
-        serde_json::from_slice(&fs::read(layout.join(path)).unwrap_or_else(|e| panic!("{path}: {e}"))).expect("JSON")
+        serde_json::from_slice(&fs::read(layout.join(path)).unwrap_or_else(|e| panic!("{path}: {e}"))).expect("invalid JSON")
     };
     assert_eq!(json("oci-layout")["imageLayoutVersion"], "1.0.0");
     let blob = |descriptor: &Value| -> String {
-        let digest = descriptor["digest"].as_str().expect("a digest").to_owned();
+        let digest = descriptor["digest"].as_str().expect("expected a JSON string").to_owned();
         let path = format!("blobs/{}", digest.replace(':', "/"));
         let file = layout.join(&path);
         assert_eq!(format!("sha256:{}", sum(&file)), digest);
-        assert_eq!(descriptor["size"], fs::metadata(&file).expect("a blob").len());
+        assert_eq!(descriptor["size"], fs::metadata(&file).expect("failed to stat the file").len());
         path
     };
     let manifest = json(&blob(&json("index.json")["manifests"][0]));
@@ -337,14 +336,14 @@ fn opened(image: &Path, folder: &TempDir, to: &Path) -> Value {
     config
 }
 
-/// The only one.
+/// Returns the PID of the only child process of `parent`.
 fn child_of(parent: &Child) -> Pid {
     let id = parent.id();
-    let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children")).expect("its children");
-    Pid::from_raw(children.trim().parse().expect("one child")).expect("an id")
+    let children = fs::read_to_string(format!("/proc/{id}/task/{id}/children")).expect("failed to read the file");
+    Pid::from_raw(children.trim().parse().expect("expected exactly one child process")).expect("invalid PID")
 }
 
-/// A container's first process, in its root file system, by `unshare` and `chroot`.
+/// A minimal container that runs a process as PID 1 using `unshare` and `chroot`.
 struct Container {
     outside: Child,
     first: Pid,
@@ -352,41 +351,41 @@ struct Container {
 }
 
 impl Container {
-    /// Starts etcd as a runtime without a daemon would, and waits until it serves.
+    /// Starts etcd in the root file system `root` and waits until it is ready to serve clients.
     fn start(root: &Path, words: &[String]) -> Container {
         let mut command = Command::new("unshare");
         command.args(["--pid", "--fork", "--kill-child"]).arg(format!("--mount-proc={}", root.join("proc").display()));
         command.arg("chroot").arg(root).args(words).env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
-        let mut outside = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("unshare");
-        let mut log = BufReader::new(outside.stderr.take().expect("a pipe"));
+        let mut outside = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("failed to run the command");
+        let mut log = BufReader::new(outside.stderr.take().expect("stdio should be piped"));
         let mut said = String::new();
         while !said.contains("ready to serve client requests") {
             let start = said.len();
-            log.read_line(&mut said).expect("text");
-            assert!(said.len() > start, "it ended: {:?}\n{said}", outside.wait());
+            log.read_line(&mut said).expect("read failed");
+            assert!(said.len() > start, "the container exited early: {:?}\n{said}", outside.wait());
         }
         let first = child_of(&outside);
         Container { outside, first, log }
     }
 
-    /// SIGTERM; what the first process ends with.
+    /// Sends SIGTERM to the container's PID 1 and returns its exit code.
     fn stop(mut self) -> Option<i32> {
-        kill_process(self.first, Signal::TERM).expect("it runs");
+        kill_process(self.first, Signal::TERM).expect("failed to signal the process");
         let mut rest = Vec::new();
-        std::io::Read::read_to_end(&mut self.log, &mut rest).expect("its log");
-        self.outside.wait().expect("it ends").code()
+        std::io::Read::read_to_end(&mut self.log, &mut rest).expect("failed to read the container's log");
+        self.outside.wait().expect("failed to wait for the process").code()
     }
 }
 
 impl Drop for Container {
     fn drop(&mut self) {
-        // `--kill-child`: what is inside goes with it.
+        // Killing `unshare` also kills the container, because of `--kill-child`.
         let _ = self.outside.kill();
         let _ = self.outside.wait();
     }
 }
 
-/// W3: the image, and the tutorial's commands in it.
+/// Builds the container image and runs the tutorial's backup and restore commands in it.
 #[test]
 fn w3_the_image_runs_the_walkthrough_without_a_daemon() {
     let folder = TempDir::new("image");
@@ -403,25 +402,25 @@ fn w3_the_image_runs_the_walkthrough_without_a_daemon() {
     assert_eq!(config["created"], "2001-09-09T01:46:40Z");
     assert_eq!(config["config"]["Cmd"], serde_json::json!(["/usr/local/bin/etcd"]));
     assert!(config["config"]["Entrypoint"].is_null());
-    let ports: Vec<&String> = config["config"]["ExposedPorts"].as_object().expect("ports").keys().collect();
+    let ports: Vec<&String> = config["config"]["ExposedPorts"].as_object().expect("expected a JSON object").keys().collect();
     assert_eq!(ports, ["2379/tcp", "2380/tcp"]);
-    assert!(!bare.join("bin").exists(), "the image without a shell has one");
+    assert!(!bare.join("bin").exists(), "the noshell image contains /bin");
     for name in PROGRAMS {
         assert_eq!(mode(&root.join("usr/local/bin").join(name)), 0o755);
         assert_eq!(mode(&bare.join("usr/local/bin").join(name)), 0o755);
     }
-    if !may_set_apart("running what is in the image") {
+    if !may_set_apart("running the container image") {
         return;
     }
     walk(&root);
-    // The other one has the same programs; that they start shows that their libraries are with them.
+    // The noshell image has the same binaries. Starting one shows that the shared libraries are included.
     let version = stdout_of(Command::new("chroot").arg(&bare).args(["/usr/local/bin/etcd", "--version"]));
     assert!(version.starts_with("etcd Version: 3.7.5\n"), "{version}");
 }
 
 fn walk(root: &Path) {
     for dir in ["proc", "etcd-data", "backup-data"] {
-        fs::create_dir_all(root.join(dir)).expect("a runtime makes these");
+        fs::create_dir_all(root.join(dir)).expect("failed to create the directory");
     }
     let (client, peer) = free_ports();
     let line = format!(
@@ -443,10 +442,10 @@ fn walk(root: &Path) {
     let etcd = Container::start(root, &words);
     assert_eq!(shell(&format!("{ctl} put foo1 bar1")), "OK\n");
     shell(&format!("{ctl} snapshot save /backup-data/snapshot.db"));
-    assert_eq!(etcd.stop(), Some(0), "the first process of a container ends with 0 on SIGTERM");
+    assert_eq!(etcd.stop(), Some(0), "etcd as PID 1 should exit with code 0 on SIGTERM");
 
-    fs::remove_dir_all(root.join("etcd-data")).expect("the volume is gone");
-    fs::create_dir(root.join("etcd-data")).expect("a new one");
+    fs::remove_dir_all(root.join("etcd-data")).expect("failed to remove the directory");
+    fs::create_dir(root.join("etcd-data")).expect("failed to create the directory");
     shell(&format!(
         "cd / && {ctl} snapshot restore /backup-data/snapshot.db --name node1 --initial-advertise-peer-urls \
          http://127.0.0.1:{peer} --initial-cluster node1=http://127.0.0.1:{peer} && mv /node1.etcd/* /etcd-data"
@@ -459,7 +458,7 @@ fn walk(root: &Path) {
 #[test]
 fn certificates_made_by_one_command_serve_a_member_and_its_clients() {
     if !there_is("openssl") {
-        oxetcd_tests::skipped!("no openssl here");
+        oxetcd_tests::skipped!("openssl is not installed");
         return;
     }
     let folder = TempDir::new("tls-setup");
@@ -476,7 +475,7 @@ fn certificates_made_by_one_command_serve_a_member_and_its_clients() {
     ] {
         let said = setup(words);
         assert!(said.status.code() == Some(1) && text(&said.stderr).contains(why), "{words:?}: {said:?}");
-        assert!(!folder.join("certs").exists(), "{words:?} left something");
+        assert!(!folder.join("certs").exists(), "the failed run with {words:?} created files");
     }
     let made = setup(&["node-1.example.com,10.0.0.1", "fe80::1"]);
     assert!(made.status.success(), "{}", text(&made.stderr));
@@ -486,7 +485,7 @@ fn certificates_made_by_one_command_serve_a_member_and_its_clients() {
     let authority = sum(&folder.join("certs/ca.crt"));
 
     let printed = text(&made.stdout);
-    let (member, client) = printed.split_once("# etcdctl:").expect("two parts");
+    let (member, client) = printed.split_once("# etcdctl:").expect("the output has no etcdctl section");
     let flags: Vec<&str> = member.split_whitespace().filter(|word| word.starts_with("--")).collect();
     let mut launch = Launch::new(&our_etcd(), &folder.join("data")).with_tls(true, true).with_flags(&flags);
     let server = launch.start();
@@ -497,17 +496,17 @@ fn certificates_made_by_one_command_serve_a_member_and_its_clients() {
     };
     let client: Vec<&str> = client.split_whitespace().collect();
     assert_eq!(text(&put(&client).stdout), "OK\n");
-    assert!(!put(&client[..1]).status.success(), "without a certificate");
-    // Again: other certificates by the same authority, which the member takes as it runs.
+    assert!(!put(&client[..1]).status.success(), "a put without a client certificate should fail");
+    // A second run issues new certificates from the same CA, which the running member reloads.
     assert!(setup(&["node-2.example.com"]).status.success());
     assert_eq!(sum(&folder.join("certs/ca.crt")), authority);
     assert_eq!(text(&put(&client).stdout), "OK\n");
-    fs::remove_file(folder.join("certs/ca.key")).expect("it was there");
+    fs::remove_file(folder.join("certs/ca.key")).expect("failed to remove the file");
     let said = setup(&[]);
     assert!(text(&said.stderr).contains("bring the key"), "{said:?}");
 }
 
-/// Every list of words that is a command line of etcd, kubeadm's extra arguments and ETCD_* variables.
+/// Collects etcd's argument lists from a Kubernetes manifest: container commands and kubeadm's `extraArgs`.
 fn command_lines(value: &Value, lines: &mut Vec<Vec<String>>) {
     let texts = |value: &Value| -> Vec<String> {
         value.as_array().map_or(&[][..], Vec::as_slice).iter().filter_map(Value::as_str).map(str::to_owned).collect()
@@ -520,7 +519,7 @@ fn command_lines(value: &Value, lines: &mut Vec<Vec<String>>) {
             }
             if let Some(extra) = fields.get("extraArgs").and_then(Value::as_array) {
                 let flag = |arg: &Value| Some(format!("--{}={}", arg["name"].as_str()?, arg["value"].as_str()?));
-                lines.push(extra.iter().map(|arg| flag(arg).expect("a name and a text")).collect());
+                lines.push(extra.iter().map(|arg| flag(arg).expect("an extra argument needs a string name and value")).collect());
             }
             fields.values().for_each(|value| command_lines(value, lines));
         }
@@ -540,7 +539,7 @@ fn examples_for_kubernetes_are_yaml_and_their_flags_are_ours() {
     ] {
         let documents: Vec<Value> = serde_saphyr::from_multiple(&read_source(&format!("contrib/kubernetes/{file}")))
             .unwrap_or_else(|e| panic!("{file}: {e}"));
-        let found: Vec<&str> = documents.iter().map(|document| document["kind"].as_str().expect("a kind")).collect();
+        let found: Vec<&str> = documents.iter().map(|document| document["kind"].as_str().expect("expected a JSON string")).collect();
         assert_eq!(found, kinds, "{file}");
         assert!(documents.iter().all(|document| document["apiVersion"].is_string()), "{file}");
         let mut lines = Vec::new();
@@ -552,11 +551,11 @@ fn examples_for_kubernetes_are_yaml_and_their_flags_are_ours() {
         }
     }
     assert!(seen > 40, "{seen} flags");
-    // It would be seen.
+    // Sanity check: a misspelled flag is detected.
     assert_eq!(parse(&["--listen-clients-urls=http://a:1".to_owned()]).0, Some(2));
 }
 
-/// The server's parser takes them: it looks at all of them before it shows its version.
+/// Validates flags by running `etcd --version`, which parses all flags first. Returns the exit code and stderr.
 fn parse(flags: &[String]) -> (Option<i32>, String) {
     let said = run(Command::new(our_etcd()).args(flags).arg("--version"));
     (said.status.code(), text(&said.stderr))
@@ -565,22 +564,22 @@ fn parse(flags: &[String]) -> (Option<i32>, String) {
 fn assert_taken(file: &str, line: &[String]) {
     for word in line {
         let name = word.trim_start_matches("--").split('=').next().unwrap_or_default();
-        assert!(flags_of_ours().contains(name), "{file}: --{name} is no flag of ours");
+        assert!(flags_of_ours().contains(name), "{file}: unknown flag --{name}");
     }
-    // What Kubernetes puts in.
+    // Substitute the variables that Kubernetes would expand.
     let filled: Vec<String> = line
         .iter()
         .map(|word| word.replace("$(POD_NAME)", "etcd-0").replace("$(HOST)", "host").replace("$(DOMAIN)", "domain"))
         .collect();
-    assert!(!filled.iter().any(|word| word.contains("$(")), "{file}: a variable that nobody sets: {filled:?}");
+    assert!(!filled.iter().any(|word| word.contains("$(")), "{file}: undefined variable in {filled:?}");
     let (code, why) = parse(&filled);
     assert_eq!(code, Some(0), "{file}: {why}");
 }
 
-/// The kernel keeps signals from a container's first process that has no handler for them.
+/// The proxies need a SIGTERM handler, because the kernel drops signals that a container's PID 1 does not handle.
 #[test]
 fn a_proxy_that_is_a_container_s_first_process_ends_when_it_is_told_to() {
-    if !may_set_apart("being the first process") {
+    if !may_set_apart("running as PID 1") {
         return;
     }
     for words in ["gateway start", "grpc-proxy start"] {
@@ -588,11 +587,11 @@ fn a_proxy_that_is_a_container_s_first_process_ends_when_it_is_told_to() {
         let mut command = Command::new("unshare");
         command.args(["--pid", "--fork", "--kill-child"]).arg(our_etcd()).args(words.split(' '));
         command.arg(format!("--listen-addr=127.0.0.1:{listen}")).arg(format!("--endpoints=127.0.0.1:{dead}"));
-        let mut outside = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("unshare");
+        let mut outside = command.stdin(Stdio::null()).stderr(Stdio::piped()).spawn().expect("failed to run the command");
         let mut first = String::new();
-        BufReader::new(outside.stderr.take().expect("a pipe")).read_line(&mut first).expect("its log");
+        BufReader::new(outside.stderr.take().expect("stdio should be piped")).read_line(&mut first).expect("read failed");
         assert!(first.starts_with('{'), "{first}");
-        kill_process(child_of(&outside), Signal::TERM).expect("it runs");
-        assert_eq!(outside.wait().expect("it ends").code(), Some(2), "{words}");
+        kill_process(child_of(&outside), Signal::TERM).expect("failed to signal the process");
+        assert_eq!(outside.wait().expect("failed to wait for the process").code(), Some(2), "{words}");
     }
 }

@@ -1,5 +1,4 @@
-//! What the papers promise: metrics that dashboard and alerts look at exist, the hardening guide's commands do what it says, and
-//! the advisories' tests are there; some of these stand here.
+//! Verifies claims in the documentation: the dashboard and alerts use existing metrics, the hardening guide's commands work, and the tests cited for security advisories exist. Some of those tests are in this file.
 
 mod tools;
 
@@ -18,14 +17,14 @@ use std::process::Command;
 use tools::{Said, our_etcdctl};
 
 const HERE: &[&str] = &["localhost", "127.0.0.1"];
-/// Hashing is to be quick here.
+/// Sets the minimum bcrypt cost to keep password hashing fast.
 const QUICK: &str = "--bcrypt-cost=4";
-/// Words of PromQL that are no metrics; `up` is Prometheus' own.
+/// Names in PromQL that are not etcd metrics: keywords, and `up`, which Prometheus generates.
 const PROMQL: [&str; 6] = ["and", "or", "unless", "bool", "offset", "up"];
 
-/// Metrics that an expression of PromQL asks for.
+/// Returns the metric names used in a PromQL expression.
 fn metrics_of(expression: &str) -> BTreeSet<String> {
-    // Labels, texts, ranges and lists of labels hold no metrics.
+    // Remove label matchers, range selectors and label lists, which contain no metric names.
     let mut bare = expression.to_owned();
     for (open, close) in [('{', '}'), ('[', ']')] {
         while let (Some(from), Some(to)) = (bare.find(open), bare.find(close)) {
@@ -34,7 +33,7 @@ fn metrics_of(expression: &str) -> BTreeSet<String> {
     }
     for word in ["by", "without", "on", "ignoring", "group_left", "group_right"] {
         while let Some(from) = bare.find(&format!(" {word} (")) {
-            let to = from + bare[from..].find(')').expect("a list ends");
+            let to = from + bare[from..].find(')').expect("unterminated label list");
             bare.replace_range(from..=to, " ");
         }
     }
@@ -56,7 +55,7 @@ fn metrics_are_told_from_the_rest_of_an_expression() {
     assert_eq!(metrics_of(expression).into_iter().collect::<Vec<_>>(), ["a_bucket", "b", "c"]);
 }
 
-/// What a member shows: of histograms their series, too.
+/// Returns the metric names that a single member exports, including the `_bucket`, `_sum` and `_count` series of histograms.
 fn metrics_of_a_member() -> BTreeSet<String> {
     let folder = TempDir::new("papers-metrics");
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
@@ -72,11 +71,11 @@ fn metrics_of_a_member() -> BTreeSet<String> {
     names
 }
 
-/// Metrics that only members with peers, alarms or failures show: they stand in our tables.
+/// Returns whether a metric is declared in the source. This covers metrics that appear only with peers, alarms or failures.
 fn is_registered(name: &str) -> bool {
     let name = ["_bucket", "_sum", "_count"].iter().find_map(|part| name.strip_suffix(part)).unwrap_or(name);
     let tables =
-        ["table", "figures", "process", "calls"].map(|file| read_source(&format!("crates/rpc/src/metrics/{file}.rs")));
+        ["table", "stats", "process", "calls"].map(|file| read_source(&format!("crates/rpc/src/metrics/{file}.rs")));
     tables.iter().any(|table| table.contains(&format!("\"{name}\"")))
 }
 
@@ -105,42 +104,42 @@ fn the_dashboards_metrics_exist() {
             _ => {}
         }
     }
-    let dashboard: Value = serde_json::from_str(&read_source("contrib/grafana/etcd.json")).expect("JSON");
+    let dashboard: Value = serde_json::from_str(&read_source("contrib/grafana/etcd.json")).expect("invalid JSON");
     let mut found = Vec::new();
     expressions(&dashboard, &mut found);
     let filled: Vec<String> = found.iter().map(|expr| expr.replace("$__rate_interval", "5m")).collect();
     assert_metrics("dashboard", &filled);
     let panels = dashboard["panels"].as_array().expect("panels");
     let ids: BTreeSet<String> = panels.iter().map(|panel| panel["id"].to_string()).collect();
-    assert_eq!(ids.len(), panels.len(), "ids of panels are different");
+    assert_eq!(ids.len(), panels.len(), "panel IDs are not unique");
 }
 
 #[test]
 fn each_alert_has_metrics_that_exist_and_a_paragraph_with_a_first_command() {
-    let rules: Value = serde_saphyr::from_str(&read_source("contrib/prometheus/alerts.yml")).expect("YAML");
+    let rules: Value = serde_saphyr::from_str(&read_source("contrib/prometheus/alerts.yml")).expect("invalid YAML");
     let paper = read_source("docs/operations/alerts.md");
     let sections: Vec<&str> = paper.split("\n## ").skip(1).collect();
     let mut expressions = Vec::new();
     let rules = rules["groups"][0]["rules"].as_array().expect("rules").clone();
     for rule in &rules {
-        let name = rule["alert"].as_str().expect("a name");
-        expressions.push(rule["expr"].as_str().expect("an expression").to_owned());
+        let name = rule["alert"].as_str().expect("expected a JSON string");
+        expressions.push(rule["expr"].as_str().expect("expected a JSON string").to_owned());
         let runbook = format!("docs/operations/alerts.md#{}", name.to_lowercase());
         assert_eq!(rule["annotations"]["runbook"], *runbook, "{name}");
         assert!(matches!(rule["labels"]["severity"].as_str(), Some("critical" | "warning" | "info")), "{name}");
         let section = sections.iter().find(|section| section.lines().next() == Some(name));
-        let section = section.unwrap_or_else(|| panic!("{name} has no paragraph"));
+        let section = section.unwrap_or_else(|| panic!("{name} has no runbook section"));
         let (meaning, rest) = section.split_once("\n```sh\n").unwrap_or_else(|| panic!("{name} has no command"));
         assert!(meaning.lines().nth(1).is_some_and(|line| line.len() > 40), "{name} is not explained");
-        let (command, after) = rest.split_once("\n```\n").expect("the command ends");
-        assert!(!command.is_empty() && after.trim().len() > 20, "{name}: what then?");
+        let (command, after) = rest.split_once("\n```\n").expect("unterminated code block");
+        assert!(!command.is_empty() && after.trim().len() > 20, "{name}: the runbook needs a command followed by next steps");
         assert_command(name, command);
     }
-    assert_eq!(sections.len(), rules.len(), "paragraphs without an alert");
+    assert_eq!(sections.len(), rules.len(), "some runbook sections have no alert");
     assert_metrics("alerts", &expressions);
 }
 
-/// A first command of our own is one that our etcdctl has, and its flags, too.
+/// If a runbook command invokes etcdctl, asserts that its subcommand and flags exist.
 fn assert_command(alert: &str, command: &str) {
     let command = command.split('#').next().unwrap_or_default().split('|').next().unwrap_or_default();
     let words: Vec<&str> = command.split_whitespace().collect();
@@ -158,17 +157,17 @@ fn assert_command(alert: &str, command: &str) {
 fn there_is_curl() -> bool {
     let there_is = Command::new("curl").arg("--version").output().is_ok();
     if !there_is {
-        oxetcd_tests::skipped!("no curl here");
+        oxetcd_tests::skipped!("curl is not installed");
     }
     there_is
 }
 
-/// Blocks of a document that a shell is to run.
+/// Returns the `sh` code blocks of a Markdown document.
 fn blocks(paper: &str) -> Vec<&str> {
     paper.split("```sh\n").skip(1).filter_map(|rest| rest.split_once("```")).map(|(block, _)| block).collect()
 }
 
-/// Runs lines of the guide against a member.
+/// Runs shell commands from the hardening guide against `server`.
 fn shell(server: &Server, lines: &[&str]) -> Said {
     let script = lines.join("\n").replace("127.0.0.1:2379", &server.client_address());
     let said = run(Command::new("sh").args(["-euc", &script]));
@@ -218,7 +217,7 @@ fn the_hardening_guides_recipes_give_what_they_say_and_no_more() {
     let nobody = shell(&server, &[words, &get("/app/a")]);
     assert_ne!(nobody.code, Some(0), "{nobody:?}");
 
-    // Who leaves, leaves with the token that he has.
+    // Removing a user also invalidates that user's existing token.
     let token = format!("LEFT=$(login {worker}); TOKEN=$LEFT");
     let login = format!("TOKEN=$(login {root})");
     let after = format!("TOKEN=$LEFT; {}", put("/app/results/1/y"));
@@ -233,13 +232,13 @@ fn the_hardening_guides_recipes_give_what_they_say_and_no_more() {
 #[test]
 fn the_advisories_tests_are_there() {
     let paper = read_source("docs/security/threat-model.md");
-    let (_, table) = paper.split_once("## etcd's advisories").expect("the table");
+    let (_, table) = paper.split_once("## etcd's advisories").expect("the section is missing from the document");
     let rows: Vec<&str> =
         table.lines().filter(|line| line.starts_with("| ") && !line.starts_with("| advisory")).collect();
     assert!(rows.len() > 12, "{rows:#?}");
     let mut seen = 0;
     for row in rows {
-        // `test` (file): the names before a file are in it.
+        // A row cites test names in backticks, followed by their source file in parentheses.
         for (names, file) in row.match_indices(" (").filter_map(|(at, _)| {
             let file = row[at + 2..].split(')').next().filter(|file| file.ends_with(".rs"))?;
             Some((row[..at].rsplit([';', '|', ')']).next()?, file))
@@ -254,7 +253,7 @@ fn the_advisories_tests_are_there() {
     assert!(seen > 12, "{seen} tests named");
 }
 
-/// What curl says over TLS: whether it was answered, and what.
+/// Runs curl over TLS with the client certificate `name`.
 fn curl(folder: &Path, ca: &Authority, name: &str, words: &[&str]) -> Said {
     let mut command = Command::new("curl");
     command.current_dir(folder).args(["-sS", "--max-time", "20", "--cacert", &ca.file()]);
@@ -263,7 +262,7 @@ fn curl(folder: &Path, ca: &Authority, name: &str, words: &[&str]) -> Said {
     Said { code: said.status.code(), out: text(&said.stdout), err: text(&said.stderr) }
 }
 
-/// GHSA-3wh4-j44w-pg92: with an address for HTTP alone, Go's gRPC did not look at the list.
+/// GHSA-3wh4-j44w-pg92: with a separate HTTP listener, Go etcd's gRPC listener did not check the certificate revocation list.
 #[test]
 fn who_is_revoked_is_let_in_by_no_listener() {
     if !there_is_curl() {
@@ -308,11 +307,10 @@ fn who_is_revoked_is_let_in_by_no_listener() {
         etcdctl.arg(server.client_url()).args([format!("--cert={name}.crt"), format!("--key={name}.key")]);
         run(etcdctl.args(["put", "a", "b"])).status.success()
     };
-    assert!(grpc("good") && !grpc("revoked"), "gRPC");
+    assert!(grpc("good") && !grpc("revoked"), "gRPC should accept the valid certificate and reject the revoked one");
 }
 
-/// CVE-2018-16886: Go's gateway dialled its own server with the server's certificate, and whoever came through it was the
-/// user whom that names.
+/// CVE-2018-16886: Go etcd's gateway dialed its own server with the server's certificate, so every gateway client was authenticated as that certificate's common name.
 #[test]
 fn the_gateway_never_speaks_as_the_servers_certificate() {
     if !there_is_curl() {
@@ -349,7 +347,7 @@ fn the_gateway_never_speaks_as_the_servers_certificate() {
         ("nameless", "kv/put", key),
         ("nameless", "auth/user/list", "{}"),
     ] {
-        // Often: an answer that came before its request had been read was lost over HTTP/2 now and then (code 92).
+        // Repeat to catch a race: over HTTP/2, a response sent before the request body was read was sometimes lost (curl exit code 92).
         for _ in 0..5 {
             let refused = ask(who, path, body, &[]);
             assert!(refused.code == Some(22) && refused.out.is_empty(), "{who} {path}: {refused:?}");
@@ -357,27 +355,27 @@ fn the_gateway_never_speaks_as_the_servers_certificate() {
     }
     let login = ask("nameless", "auth/authenticate", r#"{"name":"root","password":"r"}"#, &[]);
     let login: Value = serde_json::from_str(&login.out).unwrap_or_else(|e| panic!("{e}: {login:?}"));
-    let token = format!("Authorization: {}", login["token"].as_str().expect("a token"));
+    let token = format!("Authorization: {}", login["token"].as_str().expect("expected a JSON string"));
     let range = || ask("nameless", "kv/range", key, &["-H", &token]);
-    assert!(range().code == Some(0) && !range().out.contains("kvs"), "nobody put it: {:?}", range());
-    assert_eq!(ask("nameless", "kv/put", key, &["-H", &token]).code, Some(0), "root himself may");
+    assert!(range().code == Some(0) && !range().out.contains("kvs"), "the rejected puts should not have written the key: {:?}", range());
+    assert_eq!(ask("nameless", "kv/put", key, &["-H", &token]).code, Some(0), "a put with root's token should succeed");
     assert!(range().out.contains("kvs"), "{:?}", range());
 }
 
-/// etcd#22143: requests whose heads never end. They may keep their connections for five minutes, and nobody waiting.
+/// etcd#22143: clients that never finish their request headers may stay connected for five minutes, but must not block other clients.
 #[test]
 fn clients_whose_headers_never_end_keep_nobody_waiting() {
     let folder = TempDir::new("slow-headers");
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let address = server.client_address();
     let begin = |n: usize| {
-        let mut stream = TcpStream::connect(&address).expect("it listens");
+        let mut stream = TcpStream::connect(&address).expect("failed to connect");
         let head: &[u8] = if n.is_multiple_of(2) {
             b"POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nX-Slow: "
         } else {
             b"PRI * HTTP/2.0\r\n"
         };
-        stream.write_all(head).expect("it is open");
+        stream.write_all(head).expect("write failed");
         stream
     };
     let mut slow: Vec<TcpStream> = (0..100).map(begin).collect();
@@ -386,17 +384,17 @@ fn clients_whose_headers_never_end_keep_nobody_waiting() {
         let reply = web::post(&address, "/v3/kv/put", r#"{"key":"YQ=="}"#);
         assert_eq!(reply.status, 200, "put {n}: {}", reply.body);
     }
-    // The first ones are heard once their heads end.
+    // A slow client is served once it completes its headers.
     let first = &mut slow[0];
     first
         .write_all(b"\r\nContent-Length: 14\r\nConnection: close\r\n\r\n{\"key\":\"YQ==\"}")
-        .expect("it is still open");
+        .expect("write failed");
     let mut answer = String::new();
-    first.read_to_string(&mut answer).expect("an answer");
+    first.read_to_string(&mut answer).expect("read failed");
     assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
 }
 
-/// docs/TUTORIALS.md names a test for each line, `a`, `b` in FILE, or says that it is done by hand.
+/// Each table row in docs/TUTORIALS.md must either name existing tests and their file, or be marked as checked by hand.
 #[test]
 fn tutorials_name_tests_that_exist() {
     let page = read_source("docs/TUTORIALS.md");
@@ -419,7 +417,7 @@ fn tutorials_name_tests_that_exist() {
                 }
             }
         }
-        assert!(waiting.is_empty(), "{cell}: where are {waiting:?}?");
+        assert!(waiting.is_empty(), "{cell}: no source file is given for {waiting:?}");
     }
-    assert!(named > 20, "the page is written otherwise than this test reads it: {named}");
+    assert!(named > 20, "found only {named} test names; the table format may have changed");
 }

@@ -1,9 +1,6 @@
-//! Faults under load, round after round: members killed, stopped and continued, cut off from one another in both ways or
-//! in one, on links that let hardly anything through. Meanwhile the majority serves; afterwards all members hold the same,
-//! no acknowledged write is lost, and what the clients were told can have come from one store.
+//! Injects faults under load: kills, pauses, one-way and two-way partitions, and very slow links. The majority must keep serving. Afterwards, all members must be consistent, no acknowledged write may be lost, and the client history must be linearizable.
 //!
-//! Cuts need root and `ip`; without them only kills and pauses are left, and the test says so. More: `OXETCD_ROUNDS=200
-//! OXETCD_SEED=4711`.
+//! Network faults require root and `ip`. Without them, the tests report that they use only kills and pauses. For a longer run, set `OXETCD_ROUNDS=200 OXETCD_SEED=4711`.
 
 use oxetcd_tests::cluster::Seats;
 use oxetcd_tests::linear::{Call, Judged, Operation, Outcome, check};
@@ -17,7 +14,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// How long the majority may take to serve again.
+/// Maximum time for the majority to resume serving after a fault.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, Debug)]
@@ -27,17 +24,17 @@ enum Fault {
     KillAll,
     PauseLeader,
     PauseFollower,
-    /// Nobody reaches the leader, and it reaches nobody.
+    /// Drops all peer traffic to and from the leader.
     IsolateLeader,
     IsolateFollower,
-    /// It sends and does not receive.
+    /// Drops peer traffic to the leader, which can still send.
     DeafLeader,
-    /// It receives and does not send.
+    /// Drops peer traffic from the leader, which can still receive.
     MuteLeader,
     DeafFollower,
-    /// Leader and one follower lose sight of each other; the third sees both.
+    /// Partitions the leader from one follower. The third member can reach both.
     CutPair,
-    /// Hardly anything comes through to it, or from it.
+    /// Throttles the leader's network link to almost no throughput.
     SlowLeader,
     SlowFollower,
 }
@@ -60,7 +57,7 @@ const WITH_CUTS: [Fault; 13] = [
 const WITHOUT: [Fault; 5] =
     [Fault::KillLeader, Fault::PauseLeader, Fault::KillAll, Fault::KillFollower, Fault::PauseFollower];
 
-/// A cluster under load, and what hurts it.
+/// A cluster under load, with the means to inject faults into it.
 struct Trial<'a> {
     seats: Seats,
     net: Option<&'a Net>,
@@ -69,7 +66,7 @@ struct Trial<'a> {
 }
 
 impl Trial<'_> {
-    /// One fault from its beginning to its end. Answers how long the majority took to serve again.
+    /// Injects one fault and heals it. Returns how long the majority took to resume serving.
     async fn round(&mut self, fault: Fault, leader: usize) -> Duration {
         let follower = (leader + 1 + self.rng.below(2) as usize) % self.seats.count();
         let began = Instant::now();
@@ -82,7 +79,7 @@ impl Trial<'_> {
                 .await
                 .unwrap_or_else(|e| panic!("{fault:?}: {e}\n{}", self.seats.logs())),
         };
-        // Faults last different times: less than an election takes, and more.
+        // Randomize the fault's duration to be both shorter and longer than an election.
         tokio::time::sleep(Duration::from_millis(self.rng.below(1500))).await;
         self.end(fault, leader, follower);
         self.seats.agree().await;
@@ -107,7 +104,7 @@ impl Trial<'_> {
         }
     }
 
-    /// Cuts what one member sends to all others, or what they send to it, or both.
+    /// Drops a member's outbound peer traffic, its inbound peer traffic, or both.
     fn cut(&self, one: usize, mute: bool, deaf: bool) {
         for other in (0..self.seats.count()).filter(|n| *n != one) {
             if mute {
@@ -120,7 +117,7 @@ impl Trial<'_> {
     }
 
     fn net(&self) -> &Net {
-        self.net.expect("faults that cut are chosen only where there is a network")
+        self.net.expect("network faults require a test network")
     }
 
     fn end(&mut self, fault: Fault, leader: usize, follower: usize) {
@@ -135,7 +132,7 @@ impl Trial<'_> {
     }
 }
 
-/// Members that soon notice a leader's end, with logs that are cut now and then.
+/// Flags for fast leader failure detection and frequent raft log compaction.
 const FLAGS: [&str; 3] = ["--heartbeat-interval=50", "--election-timeout=500", "--snapshot-count=500"];
 
 fn found(net: Option<&Net>, binaries: &[PathBuf], folder: &TempDir) -> Seats {
@@ -145,7 +142,7 @@ fn found(net: Option<&Net>, binaries: &[PathBuf], folder: &TempDir) -> Seats {
     })
 }
 
-/// These members lead and are killed, one after the other; then come all rounds, whose numbers say which faults.
+/// Makes each member in `killed` the leader and kills it. Then runs `rounds`, whose numbers select the faults, and verifies the history.
 async fn suffer(net: Option<&Net>, binaries: &[PathBuf], killed: &[usize], rounds: Range<u64>, seed: u64) -> Judged {
     let folder = TempDir::for_cluster("partitions");
     let seats = found(net, binaries, &folder);
@@ -154,7 +151,7 @@ async fn suffer(net: Option<&Net>, binaries: &[PathBuf], killed: &[usize], round
     for leader in killed {
         trial.seats.let_lead(*leader).await;
         let served = trial.round(Fault::KillLeader, *leader).await;
-        println!("{} led and was killed, served again after {served:.1?}", binaries[*leader].display());
+        println!("killed leader {}; service resumed after {served:.1?}", binaries[*leader].display());
     }
     let needs_slow_links = |fault: &Fault| matches!(fault, Fault::SlowLeader | Fault::SlowFollower);
     let mut faults = if net.is_some() { WITH_CUTS.to_vec() } else { WITHOUT.to_vec() };
@@ -163,7 +160,7 @@ async fn suffer(net: Option<&Net>, binaries: &[PathBuf], killed: &[usize], round
         let fault = faults[(round % faults.len() as u64) as usize];
         let leader = trial.seats.leader().await;
         let served = trial.round(fault, leader).await;
-        println!("round {round}: {fault:?}, served again after {served:.1?}");
+        println!("round {round}: {fault:?}; service resumed after {served:.1?}");
     }
     let record = trial.load.end().await;
     println!("errors: {:?}", record.errors);
@@ -174,11 +171,11 @@ fn trial(name: &str, binaries: &[PathBuf], killed: &[usize], rounds: Range<u64>)
     let (seed, began) = (count("OXETCD_SEED", 1), Instant::now());
     let net = Net::routed(binaries.len());
     if net.is_none() {
-        println!("{name}: only kills and pauses");
+        println!("{name}: network faults are unavailable; using only kills and pauses");
     }
     println!("{name}: OXETCD_SEED={seed}, rounds {rounds:?}");
     let judged = net::run(net.as_ref(), suffer(net.as_ref(), binaries, killed, rounds.clone(), seed));
-    assert!(judged.written as u64 > rounds.end - rounds.start, "the load wrote something: {judged:?}");
+    assert!(judged.written as u64 > rounds.end - rounds.start, "the workload wrote too little: {judged:?}");
     println!("{name}: {judged:?} in {:.1?}", began.elapsed());
 }
 
@@ -186,7 +183,7 @@ fn rounds() -> u64 {
     count("OXETCD_ROUNDS", 10)
 }
 
-/// Some of ours and Go's members of this version. A leader of ours is killed, then one of Go's, then the rounds begin.
+/// Runs the fault rounds on a mixed cluster with `ours` oxetcd members, after first killing an oxetcd leader and a Go etcd leader.
 fn mixed(name: &str, version: &str, ours: usize, rounds: Range<u64>) {
     let Some(go) = go_etcd(version) else { return };
     let mut binaries = vec![our_etcd(); ours];
@@ -196,40 +193,40 @@ fn mixed(name: &str, version: &str, ours: usize, rounds: Range<u64>) {
 
 #[test]
 fn three_of_ours_stay_one_store() {
-    trial("three of ours", &[our_etcd(), our_etcd(), our_etcd()], &[], 0..rounds().max(WITH_CUTS.len() as u64));
+    trial("3 oxetcd", &[our_etcd(), our_etcd(), our_etcd()], &[], 0..rounds().max(WITH_CUTS.len() as u64));
 }
 
 #[test]
 fn two_of_ours_and_one_of_gos_stay_one_store() {
-    mixed("two of ours, one of Go's 3.7", "3.7", 2, 2..2 + rounds().div_ceil(3));
+    mixed("2 oxetcd, 1 Go etcd 3.7", "3.7", 2, 2..2 + rounds().div_ceil(3));
 }
 
 #[test]
 fn one_of_ours_and_two_of_gos_stay_one_store() {
-    mixed("one of ours, two of Go's 3.7", "3.7", 1, 0..rounds().div_ceil(3));
+    mixed("1 oxetcd, 2 Go etcd 3.7", "3.7", 1, 0..rounds().div_ceil(3));
 }
 
 #[test]
 fn one_of_ours_and_two_of_gos_3_6_stay_one_store() {
-    mixed("one of ours, two of Go's 3.6", "3.6", 1, 4..4 + rounds().div_ceil(3));
+    mixed("1 oxetcd, 2 Go etcd 3.6", "3.6", 1, 4..4 + rounds().div_ceil(3));
 }
 
 #[test]
 fn two_of_ours_and_one_of_gos_3_6_stay_one_store() {
-    mixed("two of ours, one of Go's 3.6", "3.6", 2, 8..8 + rounds() / 10);
+    mixed("2 oxetcd, 1 Go etcd 3.6", "3.6", 2, 8..8 + rounds() / 10);
 }
 
 #[test]
 fn one_of_ours_and_two_of_gos_3_5_stay_one_store() {
-    mixed("one of ours, two of Go's 3.5", "3.5", 1, 9..9 + rounds() / 10);
+    mixed("1 oxetcd, 2 Go etcd 3.5", "3.5", 1, 9..9 + rounds() / 10);
 }
 
 #[test]
 fn two_of_ours_and_one_of_gos_3_5_stay_one_store() {
-    mixed("two of ours, one of Go's 3.5", "3.5", 2, 10..10 + rounds() / 10);
+    mixed("2 oxetcd, 1 Go etcd 3.5", "3.5", 2, 10..10 + rounds() / 10);
 }
 
-/// A leader that still has a follower, but no majority: what the two are asked meanwhile must not show.
+/// Partitions the leader and one follower from the other three members. The minority must not serve writes or linearizable reads.
 #[test]
 fn three_of_five_go_on_without_the_leader_and_its_follower() {
     let Some(net) = Net::routed(5) else { return };
@@ -242,9 +239,9 @@ fn three_of_five_go_on_without_the_leader_and_its_follower() {
             (2..5).for_each(|many| net.cut_both(few, many));
         }
         seats.leader_among(&[2, 3, 4]).await;
-        load.progress(50, PATIENCE).await.expect("three are a majority");
+        load.progress(50, PATIENCE).await.expect("the majority should keep serving");
         for few in 0..2 {
-            send(&seats.wire(few), "r/0", Call::Get, false).await.expect_err("two are none");
+            send(&seats.wire(few), "r/0", Call::Get, false).await.expect_err("the minority should not serve linearizable reads");
         }
         net.heal();
         seats.agree().await;
@@ -252,7 +249,7 @@ fn three_of_five_go_on_without_the_leader_and_its_follower() {
     });
 }
 
-/// The judge's own test: who reads old data from a leader that was cut off is found out.
+/// Tests the linearizability checker itself: it must flag a stale read from a partitioned leader.
 #[test]
 fn stale_reads_are_found_out() {
     let Some(net) = Net::routed(3) else { return };
@@ -261,7 +258,7 @@ fn stale_reads_are_found_out() {
         let seats = found(Some(&net), &vec![our_etcd(); 3], &folder);
         let leader = seats.leader().await;
         let mut history = Vec::new();
-        asked(&mut history, &seats, leader, Call::Put(1)).await.expect("it leads");
+        asked(&mut history, &seats, leader, Call::Put(1)).await.expect("put at the leader failed");
         for other in (0..3).filter(|n| *n != leader) {
             net.cut_both(leader, other);
         }
@@ -271,13 +268,13 @@ fn stale_reads_are_found_out() {
             value += 1;
         }
         assert_eq!(check(&history).map(|judged| judged.written), Ok(2));
-        asked(&mut history, &seats, leader, Call::Get).await.expect("a serializable read needs nobody");
-        let refused = check(&history).expect_err("nobody noticed the stale read");
-        assert!(refused.contains("revisions go back"), "{refused}");
+        asked(&mut history, &seats, leader, Call::Get).await.expect("a serializable read should work without a quorum");
+        let refused = check(&history).expect_err("the checker should detect the stale read");
+        assert!(refused.contains("revision went backward"), "{refused}");
     });
 }
 
-/// Asks after all that was asked before, and writes it down. Reads are serializable.
+/// Sends a request and records it in `history` as ordered after all earlier operations. Reads are serializable.
 async fn asked(history: &mut Vec<Operation>, seats: &Seats, n: usize, call: Call) -> Option<Outcome> {
     let answer = send(&seats.wire(n), "r/k", call, true).await.ok();
     let (from, outcome) = (2 * history.len() as u64, answer.unwrap_or(Outcome::Unknown));

@@ -1,5 +1,4 @@
-//! `etcd grpc-proxy`: what a member answers is what a proxy before it answers, and what many clients want alike reaches the
-//! cluster once. The conversations are those of the differential runner: held with a member, and with a proxy before one.
+//! Tests that `etcd grpc-proxy` returns the same responses as a member and coalesces identical requests. Reuses the differential test scripts, running each directly against a member and through a proxy.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::ask;
@@ -31,11 +30,11 @@ fn member(folder: &TempDir) -> Server {
     Launch::new(&our_etcd(), &folder.join("data")).start()
 }
 
-/// Waits until something is so. It must come to be: how soon is the machine's affair.
+/// Polls until `condition` returns true. Panics on timeout.
 fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     let end = Instant::now() + PATIENCE;
     while !is_so() {
-        assert!(Instant::now() < end, "in vain: {what}");
+        assert!(Instant::now() < end, "timed out waiting until {what}");
         std::thread::park_timeout(Duration::from_millis(10));
     }
 }
@@ -45,13 +44,13 @@ fn figure(address: &str, path: &str, name: &str) -> f64 {
     scrape::value(&page, name).unwrap_or_else(|| panic!("no {name} at {path}:\n{page}"))
 }
 
-/// Without hashes, which are of the keys as they are stored: with their namespace.
+/// Drops HashKV responses, because the hash covers the stored keys, including any namespace prefix.
 fn comparable(mut entries: Vec<Entry>) -> Vec<Entry> {
     entries.retain(|entry| !entry.request.contains("/HashKV"));
     entries
 }
 
-/// `$own`: flags of the member that is asked without a proxy.
+/// Defines tests that compare direct and proxied responses. `$own` holds the flags of the member that is accessed directly.
 macro_rules! same_through_proxy {
     ($through:path, $own:expr; $($name:ident: $flags:expr => $talk:path;)*) => {$(
         #[tokio::test(flavor = "multi_thread")]
@@ -62,7 +61,7 @@ macro_rules! same_through_proxy {
             let through = comparable($through(label, $flags, talk).await);
             let text = differences(&direct, &through);
             assert!(text.is_empty(), "{text}");
-            println!("{}: {} equal answers", stringify!($name), direct.len());
+            println!("{}: {} identical responses", stringify!($name), direct.len());
         }
     )*};
 }
@@ -71,7 +70,7 @@ async fn before_one<F: AsyncFnOnce(&mut Side)>(label: &str, flags: &[&str], talk
     hold_through_proxy(&our_etcd(), &our_etcd(), label, flags, talk).await
 }
 
-// Conversations in which nobody reads what one member may not have heard of yet, as who watches or asks about leases does.
+// With three members, run only scripts that do not depend on a member being up to date. That excludes watches and lease queries.
 same_through_proxy! { hold_before_three, &[STEADY];
     keys_before_three: &[] => script::keys::talk;
     concurrency_before_three: &[] => script::concurrency::talk;
@@ -91,7 +90,7 @@ same_through_proxy! { before_one, &[];
     leases_of_a_namespace: &["--namespace=team/"] => script::leases::talk;
 }
 
-/// Without gRPC's codes, which Go's proxy loses, and without the lists in pieces that it does not have.
+/// Drops gRPC status codes, which Go's proxy does not preserve, and RangeStream calls, which it does not support.
 fn as_go_tells(entries: Vec<Entry>) -> Vec<Entry> {
     let plain = |mut entry: Entry| {
         if entry.answer.starts_with("error ") {
@@ -102,7 +101,7 @@ fn as_go_tells(entries: Vec<Entry>) -> Vec<Entry> {
     entries.into_iter().filter(|entry| !entry.request.contains("/RangeStream")).map(plain).collect()
 }
 
-/// Where the reference is there: what Go's proxy before our member answers, ours before ours does.
+/// Defines tests that compare oxetcd's proxy with Go's, each in front of an oxetcd member. They are skipped without Go etcd.
 macro_rules! same_as_gos_proxy {
     ($($name:ident => $talk:path;)*) => {$(
         #[tokio::test(flavor = "multi_thread")]
@@ -126,7 +125,7 @@ same_as_gos_proxy! {
 async fn put(wire: &Wire, key: &str, value: &str) -> i64 {
     let done: Result<pb::PutResponse, _> = wire.unary(ask::PUT, &ask::put(key, value)).await;
     let done = done.unwrap_or_else(|e| panic!("put {key}: {e}"));
-    done.header.expect("a header").revision
+    done.header.expect("missing response header").revision
 }
 
 async fn watch(wire: &Wire, request: pb::WatchCreateRequest) -> Stream {
@@ -138,10 +137,10 @@ async fn watch(wire: &Wire, request: pb::WatchCreateRequest) -> Stream {
 
 async fn next(stream: &mut Stream) -> pb::WatchResponse {
     let told: Result<Option<pb::WatchResponse>, _> = stream.next_within(PATIENCE).await;
-    told.expect("the stream goes on").expect("there is more")
+    told.expect("the stream failed").expect("the stream ended unexpectedly")
 }
 
-/// Revisions of the next so many events.
+/// Reads at least `count` watch events and returns their revisions.
 async fn revisions(stream: &mut Stream, count: usize) -> Vec<i64> {
     let mut found = Vec::new();
     while found.len() < count {
@@ -167,7 +166,7 @@ async fn many_watchers_are_one_to_the_cluster() {
     for _ in 0..10 {
         streams.push(watch(&wire, ask::watch("key", "")).await);
     }
-    // One that wants history, and one that begins where the others are.
+    // Add one watcher that starts in the past and one that explicitly starts at the next revision.
     streams.push(watch(&wire, pb::WatchCreateRequest { start_revision: 3, ..ask::watch("key", "") }).await);
     streams.push(watch(&wire, pb::WatchCreateRequest { start_revision: 6, ..ask::watch("key", "") }).await);
     put(&wire, "key", "new").await;
@@ -222,14 +221,14 @@ async fn watchers_miss_nothing_while_members_come_and_go() {
     }
 }
 
-/// Puts until somebody says that it is done; what was not answered may have been done, too.
+/// Retries a put until it succeeds and returns its revision. Failed attempts may also have been applied.
 async fn put_somehow(wire: &Wire, n: usize) -> i64 {
     let end = Instant::now() + PATIENCE;
     loop {
         let request = ask::put("key", &n.to_string());
         let done: Result<pb::PutResponse, _> = wire.unary(ask::PUT, &request).await;
         match done {
-            Ok(done) => return done.header.expect("a header").revision,
+            Ok(done) => return done.header.expect("missing response header").revision,
             Err(e) => assert!(Instant::now() < end, "put {n}: {e}"),
         }
     }
@@ -243,7 +242,7 @@ async fn who_does_not_read_keeps_nobody_waiting_and_misses_nothing() {
     let (quick, slow) = (Wire::connect(&proxy.url()).await, Wire::connect(&proxy.url()).await);
     let mut reader = watch(&quick, ask::watch("key", "")).await;
     let mut sleeper = watch(&slow, ask::watch("key", "")).await;
-    // Far more than windows and the outbox hold.
+    // Write far more than the HTTP/2 flow-control windows and the proxy's outbox can hold.
     let (value, count) = ("v".repeat(1 << 20), 60);
     let mut expected = Vec::new();
     for _ in 0..count {
@@ -267,7 +266,7 @@ async fn progress_is_told_of_all_watchers_at_once() {
     stream.send(&ask::progress());
     let told = next(&mut stream).await;
     assert_eq!((told.watch_id, told.events.len()), (-1, 0));
-    assert_eq!(told.header.expect("a header").revision, revision);
+    assert_eq!(told.header.expect("missing response header").revision, revision);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -281,7 +280,7 @@ async fn serializable_reads_are_answered_from_the_cache_until_somebody_writes() 
     let read = async || {
         let request = pb::RangeRequest { serializable: true, ..ask::range("a", "c") };
         let found: Result<pb::RangeResponse, _> = wire.unary(ask::RANGE, &request).await;
-        found.expect("a read").kvs.iter().map(|kv| kv.value.to_vec()).collect::<Vec<_>>()
+        found.expect("range request failed").kvs.iter().map(|kv| kv.value.to_vec()).collect::<Vec<_>>()
     };
     put(&wire, "a", "1").await;
     assert_eq!(read().await, [b"1"]);
@@ -294,10 +293,10 @@ async fn serializable_reads_are_answered_from_the_cache_until_somebody_writes() 
     let put_b = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(ask::put("b", "3"))) };
     let done: Result<pb::TxnResponse, _> =
         wire.unary(ask::TXN, &ask::txn(vec![ask::present("a")], vec![put_b], Vec::new())).await;
-    assert!(done.expect("a transaction").succeeded);
+    assert!(done.expect("transaction failed").succeeded);
     assert_eq!(read().await, [b"1", b"3"]);
     let done: Result<pb::DeleteRangeResponse, _> = wire.unary(ask::DELETE, &ask::delete("a", "")).await;
-    assert_eq!(done.expect("a deletion").deleted, 1);
+    assert_eq!(done.expect("delete failed").deleted, 1);
     assert_eq!(read().await, [b"3"]);
     assert_eq!((hits(), misses()), (1.0, 4.0));
     assert!(figure(proxy.address(), "/proxy/metrics", "etcd_grpc_proxy_cache_keys_total") >= 1.0);
@@ -311,12 +310,12 @@ async fn renewals_of_one_lease_are_one_while_the_first_is_on_its_way() {
     let proxy = proxy(&server.client_address(), &[]);
     let wire = Wire::connect(&proxy.url()).await;
     let grant = pb::LeaseGrantRequest { id: 7, ttl: 600 };
-    let _: pb::LeaseGrantResponse = wire.unary(ask::GRANT, &grant).await.expect("a lease");
+    let _: pb::LeaseGrantResponse = wire.unary(ask::GRANT, &grant).await.expect("lease grant failed");
     let request = pb::LeaseKeepAliveRequest { id: 7 };
     let mut streams: Vec<Stream> =
         (0..2).map(|_| wire.stream(ask::KEEP_ALIVE, request.encode_to_vec().into(), &[])).collect();
     for stream in &mut streams {
-        let kept: pb::LeaseKeepAliveResponse = stream.next().await.expect("kept").expect("an answer");
+        let kept: pb::LeaseKeepAliveResponse = stream.next().await.expect("lease keep-alive failed").expect("expected a response");
         assert_eq!((kept.id, kept.ttl), (7, 600));
     }
     let counted = |address: &str, path: &str, name: &str| {
@@ -325,36 +324,36 @@ async fn renewals_of_one_lease_are_one_while_the_first_is_on_its_way() {
     };
     let asked = |name: &str| counted(&server.client_address(), "/metrics", name);
     let before = asked("grpc_server_msg_received_total");
-    // While the member says nothing, all wait for the first.
+    // Pause the member so that all keep-alives queue behind the first one.
     server.pause();
     streams.iter().for_each(|stream| (0..EACH).for_each(|_| stream.send(&request)));
-    until("the proxy has read all", || {
+    until("the proxy has received all keep-alives", || {
         let read = counted(proxy.address(), "/proxy/metrics", "grpc_server_msg_received_total");
         read == (streams.len() * (EACH + 1)) as f64
     });
     server.signal(Signal::CONT);
     for stream in &mut streams {
         for n in 0..EACH {
-            let kept: pb::LeaseKeepAliveResponse = stream.next().await.expect("kept").expect("an answer");
+            let kept: pb::LeaseKeepAliveResponse = stream.next().await.expect("lease keep-alive failed").expect("expected a response");
             assert_eq!((kept.id, kept.ttl), (7, 600), "renewal {n}");
         }
     }
     assert_eq!(
         asked("grpc_server_msg_received_total") - before,
         1.0,
-        "renewals of the cluster for {} of clients",
+        "{} client keep-alives should be coalesced into one",
         2 * EACH
     );
-    assert_eq!(asked("grpc_server_started_total"), 1.0, "streams to the cluster");
+    assert_eq!(asked("grpc_server_started_total"), 1.0, "the proxy should use one upstream stream");
 
-    // With nobody else on the stream to the cluster: who asks for nothing more is answered all the same.
+    // A client that half-closes its stream still gets its response, even if it is the only user of the upstream stream.
     drop(streams);
     for _ in 0..20 {
         let mut once = wire.stream(ask::KEEP_ALIVE, request.encode_to_vec().into(), &[]);
         once.half_close();
-        let kept: pb::LeaseKeepAliveResponse = once.next().await.expect("kept").expect("an answer");
+        let kept: pb::LeaseKeepAliveResponse = once.next().await.expect("lease keep-alive failed").expect("expected a response");
         assert_eq!((kept.id, kept.ttl), (7, 600));
-        assert_eq!(once.next::<pb::LeaseKeepAliveResponse>().await.expect("an end"), None);
+        assert_eq!(once.next::<pb::LeaseKeepAliveResponse>().await.expect("the stream should end without an error"), None);
     }
 }
 
@@ -376,21 +375,21 @@ async fn a_proxy_keeps_to_the_limits_that_it_is_given() {
     let (through, direct) = (Wire::connect(&small.url()).await, Wire::connect(&server.client_url()).await);
     let large = ask::put("large", &"v".repeat(2000));
     let sent: Result<pb::PutResponse, _> = through.unary(ask::PUT, &large).await;
-    assert!(sent.expect_err("it is too large").message().starts_with("trying to send message larger than max"));
+    assert!(sent.expect_err("an oversized request should fail").message().starts_with("trying to send message larger than max"));
     assert!(
         small.wait_for_log("\"code\":\"ResourceExhausted\",\"method\":\"/etcdserverpb.KV/Put\""),
         "{}",
         small.log()
     );
-    let _: pb::PutResponse = direct.unary(ask::PUT, &large).await.expect("a put");
+    let _: pb::PutResponse = direct.unary(ask::PUT, &large).await.expect("put failed");
     let read: Result<pb::RangeResponse, _> = through.unary(ask::RANGE, &ask::get("large")).await;
-    assert!(read.expect_err("so is the answer").message().starts_with("grpc: received message larger than max"));
+    assert!(read.expect_err("an oversized response should fail").message().starts_with("grpc: received message larger than max"));
 
     let open = [frames::greeting(), frames::call(1, ask::WATCH, &[])].concat();
     let pings = [&open[..], &frames::ping().repeat(10)].concat();
     let told = |proxy: &Proxy, patience| frames::fate(proxy.address(), &pings, patience).goaway.map(|(_, why)| why);
     assert_eq!(told(&small, PATIENCE).as_deref(), Some("too_many_pings"));
-    // Whoever may ping has to answer pings, too.
+    // These flags allow frequent client pings, but a client that ignores the proxy's pings is disconnected.
     let strict =
         start(&["--grpc-keepalive-min-time=1ns", "--grpc-keepalive-interval=1s", "--grpc-keepalive-timeout=1s"]);
     assert_eq!(told(&strict, Duration::from_millis(500)), None);
@@ -406,26 +405,26 @@ async fn a_leased_key_is_read_without_the_cluster_and_given_to_the_proxy_that_wr
     let (one, other) = (Wire::connect(&one.url()).await, Wire::connect(&other.url()).await);
     let read = async |wire: &Wire| {
         let found: Result<pb::RangeResponse, _> = wire.unary(ask::RANGE, &ask::get("a")).await;
-        found.expect("a read").kvs.pop().map(|kv| (kv.key, kv.value))
+        found.expect("range request failed").kvs.pop().map(|kv| (kv.key, kv.value))
     };
     let is = |value: &'static str| Some(("a".into(), value.into()));
     put(&one, "a", "1").await;
     assert_eq!(read(&one).await, is("1"));
-    // The member answers nobody now.
+    // With the member paused, the read can only come from the proxy's leasing cache.
     server.pause();
     assert_eq!(read(&one).await, is("1"));
     server.signal(Signal::CONT);
     let outside = Wire::connect(&server.client_url()).await;
     let leased: Result<pb::RangeResponse, _> = outside.unary(ask::RANGE, &ask::get("team/leases/a")).await;
-    assert_eq!(leased.expect("a read").count, 1);
+    assert_eq!(leased.expect("range request failed").count, 1);
     put(&other, "a", "2").await;
     assert_eq!((read(&one).await, read(&other).await), (is("2"), is("2")));
     let put_a = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(ask::put("a", "3"))) };
     let txn = ask::txn(vec![ask::value_is("a", "2")], vec![put_a], Vec::new());
     let done: Result<pb::TxnResponse, _> = other.unary(ask::TXN, &txn).await;
-    assert!(done.expect("a transaction").succeeded);
+    assert!(done.expect("transaction failed").succeeded);
     let deleted: Result<pb::DeleteRangeResponse, _> = one.unary(ask::DELETE, &ask::delete("a", "\0")).await;
-    assert_eq!(deleted.expect("a deletion").deleted, 1);
+    assert_eq!(deleted.expect("delete failed").deleted, 1);
     assert_eq!((read(&one).await, read(&other).await), (None, None));
 }
 
@@ -448,14 +447,14 @@ async fn a_namespace_is_seen_by_nobody_in_it() {
     assert!(seen.iter().all(|event| event.kv.as_ref().is_some_and(|kv| kv.key == "a")), "{seen:?}");
     assert_eq!(seen[1].prev_kv.as_ref().map(|kv| (&kv.key[..], &kv.value[..])), Some((&b"a"[..], &b"b"[..])));
     let all: Result<pb::RangeResponse, _> = inside.unary(ask::RANGE, &ask::everything()).await;
-    let keys: Vec<_> = all.expect("a read").kvs.into_iter().map(|kv| kv.key).collect();
+    let keys: Vec<_> = all.expect("range request failed").kvs.into_iter().map(|kv| kv.key).collect();
     assert_eq!(keys, ["a"]);
     let (pieces, end) = inside.collect::<_, pb::RangeStreamResponse>(ask::RANGE_STREAM, &ask::everything()).await;
-    end.expect("a whole list");
+    end.expect("range stream failed");
     let listed = pieces.into_iter().filter_map(|piece| piece.range_response).flat_map(|range| range.kvs);
     assert_eq!(listed.map(|kv| kv.key).collect::<Vec<_>>(), ["a"]);
     let found: Result<pb::RangeResponse, _> = outside.unary(ask::RANGE, &ask::get("team/a")).await;
-    assert_eq!(found.expect("a read").count, 1);
+    assert_eq!(found.expect("range request failed").count, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -466,7 +465,7 @@ async fn lists_in_pieces_pass() {
     let wire = Wire::connect(&proxy.url()).await;
     put(&wire, "a", "b").await;
     let (pieces, end) = wire.collect::<_, pb::RangeStreamResponse>(ask::RANGE_STREAM, &ask::everything()).await;
-    end.expect("a whole list");
+    end.expect("range stream failed");
     assert_eq!(
         pieces.into_iter().filter_map(|piece| piece.range_response).map(|range| range.kvs.len()).sum::<usize>(),
         1
@@ -486,7 +485,7 @@ async fn proxies_find_each_other_and_stand_for_the_members() {
     let shown = async || {
         let list: Result<pb::MemberListResponse, _> =
             wire.unary(ask::MEMBER_LIST, &pb::MemberListRequest::default()).await;
-        let mut urls: Vec<String> = list.expect("a list").members.into_iter().flat_map(|m| m.client_ur_ls).collect();
+        let mut urls: Vec<String> = list.expect("list request failed").members.into_iter().flat_map(|m| m.client_ur_ls).collect();
         urls.sort();
         urls
     };
@@ -496,7 +495,7 @@ async fn proxies_find_each_other_and_stand_for_the_members() {
     }
     let outside = Wire::connect(&server.client_url()).await;
     let found: Result<pb::RangeResponse, _> = outside.unary(ask::RANGE, &ask::get("proxies/two.example:2")).await;
-    let found = found.expect("a read").kvs.remove(0);
+    let found = found.expect("range request failed").kvs.remove(0);
     let value = String::from_utf8_lossy(&found.value).into_owned();
     assert!(value.starts_with("{\"Op\":0,\"Addr\":\"two.example:2\",\"Metadata\":\"{\\\"name\\\":"), "{value}");
     assert_ne!(found.lease, 0);
@@ -519,7 +518,7 @@ async fn health_and_metrics_are_the_clusters_and_its_own() {
         assert_eq!(web::send(address, "POST", "/health", &[], "").status, 405);
         assert_eq!(figure(address, "/metrics", "etcd_server_has_leader"), 1.0);
         assert!(figure(address, "/proxy/metrics", "etcd_grpc_proxy_cache_hits_total") >= 0.0);
-        // Nobody listens where it says that it is.
+        // The proxy's own health check fails, because nothing listens at its advertised URL.
         let own = web::send(address, "GET", "/proxy/health", &[], "");
         assert_eq!(own.status, 503, "{}", own.body);
         assert!(own.body.contains("\"health\":\"false\",\"reason\":\"GET ERROR:"), "{}", own.body);
@@ -537,18 +536,17 @@ async fn health_and_metrics_are_the_clusters_and_its_own() {
 async fn members_that_come_are_found_where_the_proxy_looks_for_them() {
     let folder = TempDir::for_cluster("proxy-sync");
     let mut seats = Seats::found(&vec![our_etcd(); 3], &folder.join("cluster"), &[]);
-    // It is told of one.
+    // Configure the proxy with only one of the three members.
     let proxy = proxy(&seats.url(0), &["--endpoints-auto-sync-interval=20ms"]);
     let wire = Wire::connect(&proxy.url()).await;
     assert!(proxy.wait_for_log("set etcd endpoints by autoSync"), "{}", proxy.log());
     let all = || seats.urls().iter().all(|url| proxy.log().contains(url.as_str()));
-    until("it has found all three", all);
+    until("the proxy has discovered all three members", all);
     seats.kill(0);
     put_somehow(&wire, 1).await;
 }
 
-/// A proxy's calls go to any member, also to one that has not heard of the newest change: so a majority is asked first, also by
-/// clients that would take any list, and these get one without a majority, too.
+/// The proxy may reach a member with a stale member list, so it always tries a linearizable MemberList first. Without a quorum, it falls back to a serializable one if the client allows that.
 #[tokio::test(flavor = "multi_thread")]
 async fn members_are_listed_by_a_majority_if_there_is_one() {
     const ASKED: &str = "grpc_server_started_total{grpc_method=\"MemberList\",grpc_service=\"etcdserverpb.Cluster\",grpc_type=\"unary\"}";
@@ -561,16 +559,16 @@ async fn members_are_listed_by_a_majority_if_there_is_one() {
     let before = figure(&seats.server(0).client_address(), "/metrics", ASKED);
     let any = pb::MemberListRequest { linearizable: false };
     let listed: Result<pb::MemberListResponse, Status> = wire.unary(ask::MEMBER_LIST, &any).await;
-    assert_eq!(listed.expect("one member is there").members.len(), 3);
+    assert_eq!(listed.expect("failed to list members").members.len(), 3);
     let asked = figure(&seats.server(0).client_address(), "/metrics", ASKED) - before;
-    assert!(asked >= 2.0, "asked {asked} times");
+    assert!(asked >= 2.0, "expected at least two upstream MemberList calls, got {asked}");
     let newest = pb::MemberListRequest { linearizable: true };
     let soon = [("grpc-timeout", "2S")];
     let answer = wire.bytes(ask::MEMBER_LIST, newest.encode_to_vec().into(), &soon).await;
-    assert!(answer.is_err(), "one member alone does not know, but says {answer:?}");
+    assert!(answer.is_err(), "a linearizable MemberList should fail without a quorum, got {answer:?}");
 }
 
-/// Clients of a proxy can't choose whom they ask, and only the leader hands over.
+/// The proxy must route MoveLeader to the leader, because only the leader accepts it and proxy clients cannot choose a member.
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_handed_over_through_a_proxy_that_asks_a_follower() {
     let folder = TempDir::for_cluster("proxy-leaders");
@@ -579,14 +577,14 @@ async fn leadership_is_handed_over_through_a_proxy_that_asks_a_follower() {
     let proxy = proxy(&seats.url(1), &[]);
     let wire = Wire::connect(&proxy.url()).await;
     let (request, end) = (pb::MoveLeaderRequest { target_id: seats.id(2).await }, Instant::now() + PATIENCE);
-    // A vote that a slow disk holds up is too late.
+    // Retry on failure, because a slow disk can delay a vote past the leadership transfer timeout.
     while seats.leader().await != 2 {
         let moved: Result<pb::MoveLeaderResponse, Status> = wire.unary(ask::MOVE_LEADER, &request).await;
         assert!(moved.is_ok() || Instant::now() < end, "{moved:?}");
     }
 }
 
-/// Without pings nobody notices: the connection stands, and nothing has to come.
+/// Only keepalive pings let the proxy detect a hung member, because the connection stays open and an idle watch expects no traffic.
 #[tokio::test(flavor = "multi_thread")]
 async fn watchers_leave_a_member_that_hangs_where_the_proxy_pings_it() {
     let folder = TempDir::for_cluster("proxy-pings");
@@ -598,9 +596,9 @@ async fn watchers_leave_a_member_that_hangs_where_the_proxy_pings_it() {
     let other = Wire::connect(&trusting.url()).await;
     let mut stays = watch(&other, ask::watch("key", "")).await;
     let end = Instant::now() + PATIENCE;
-    // Which member a proxy asks is a matter of who answers first: another one is started until that is the same.
+    // A proxy uses the member that responds first. Restart the second proxy until both use the same member.
     let (_pinging, mut moves, hanging) = loop {
-        assert!(Instant::now() < end, "the two never watch at one member");
+        assert!(Instant::now() < end, "the two proxies never chose the same member");
         let pinging = proxy(&all, &pings);
         let mut moves = watch(&Wire::connect(&pinging.url()).await, ask::watch("key", "")).await;
         let revision = put_somehow(&other, 0).await;
@@ -638,10 +636,10 @@ async fn who_wants_a_leader_is_told_that_there_is_none() {
     seats.kill(1);
     seats.kill(2);
     let told: Result<Option<pb::WatchResponse>, _> = demanding.next_within(PATIENCE).await;
-    let status = told.expect_err("its stream ends");
+    let status = told.expect_err("the stream should end with an error");
     assert_eq!((status.code() as i32, status.message()), (14, "etcdserver: no leader"));
     seats.start_these(&[1, 2]);
     let revision = put_somehow(&wire, 1).await;
-    // One that was not answered may have been done before.
+    // Skip earlier events, because failed put attempts may also have been applied.
     while revisions(&mut patient, 1).await.last() != Some(&revision) {}
 }

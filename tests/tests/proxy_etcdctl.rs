@@ -1,4 +1,4 @@
-//! What people type into etcdctl, to a cluster of three and to a proxy before another one: they are told the same.
+//! Checks that etcdctl prints the same output whether it connects to a three-member cluster directly or through the gRPC proxy.
 
 mod tools;
 
@@ -8,7 +8,7 @@ use oxetcd_tests::process::Proxy;
 use oxetcd_tests::temp::TempDir;
 use tools::{Said, ask, insist, our_etcdctl, our_etcdutl, words};
 
-/// A line, and what is typed next.
+/// Pairs of an etcdctl command and its stdin.
 const LINES: &[(&str, &str)] = &[
     ("put foo bar", ""),
     ("put foo2 bar2 --prev-kv", ""),
@@ -47,16 +47,16 @@ const LINES: &[(&str, &str)] = &[
     ("alarm disarm", ""),
 ];
 
-/// Ids of clusters and members are their own.
+/// Removes output that differs between clusters, such as cluster and member IDs.
 fn comparable(mut said: Said) -> Said {
     let numbered = |line: &str| {
         line.starts_with("\"ClusterID\"") || line.starts_with("\"MemberID\"") || line.starts_with("\"RaftTerm\"")
     };
     let kept: Vec<&str> = said.out.lines().filter(|line| !numbered(line)).collect();
-    // A lock's key ends with its lease.
+    // Drop lock keys, because they end with a lease ID.
     let kept = kept.into_iter().filter(|line| !line.starts_with("name/"));
     said.out = kept.collect::<Vec<_>>().join("\n");
-    // Attempts are logged with their addresses and times.
+    // Drop the client's retry log lines, because they contain addresses and timestamps.
     said.err = said.err.lines().filter(|line| !line.starts_with('{')).collect::<Vec<_>>().join("\n");
     said
 }
@@ -83,7 +83,7 @@ fn etcdctl_is_told_the_same_through_a_proxy_before_three_members() {
     for ((line, theirs), ours) in LINES.iter().zip(&theirs).zip(&ours) {
         assert_eq!(ours, theirs, "{}", line.0);
     }
-    // Streams of the members' own.
+    // A member's database snapshot stream also passes through the proxy.
     let image = folder.join("image.db").display().to_string();
     let save = [format!("--endpoints={}", proxy.address()), "snapshot".to_owned(), "save".to_owned(), image.clone()];
     let saved = ask(&our_etcdctl(), folder.path(), &[], &save, b"");

@@ -1,5 +1,4 @@
-//! `etcd gateway`: bytes go to the members and back whatever they are, and members that fail are passed over until they
-//! are back. Texts and exit codes are compared with Go's where `OXETCD_REFERENCE` is set.
+//! Tests `etcd gateway`, which forwards raw TCP to members and skips failed members until they recover. If `OXETCD_REFERENCE` is set, messages and exit codes are compared with Go etcd's.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::ask;
@@ -19,22 +18,22 @@ fn gateway(flags: &[&str]) -> Proxy {
 }
 
 fn listener() -> (TcpListener, String) {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
-    let address = listener.local_addr().expect("it is bound").to_string();
+    let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
+    let address = listener.local_addr().expect("the socket has no local address").to_string();
     (listener, address)
 }
 
 fn connect(gateway: &Proxy) -> TcpStream {
-    let stream = TcpStream::connect(gateway.address()).expect("the gateway listens");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+    let stream = TcpStream::connect(gateway.address()).expect("failed to connect");
+    stream.set_read_timeout(Some(PATIENCE)).expect("failed to set the read timeout");
     stream
 }
 
-/// A member that names itself to everybody and hangs up.
+/// Starts a fake member that writes the byte `name` to each connection and closes it.
 fn naming(listener: TcpListener, name: u8) {
     thread::spawn(move || {
         for stream in listener.incoming().map_while(Result::ok) {
-            // Who has gone does not want to know.
+            // Ignore write errors, because the client may have disconnected already.
             drop((&stream).write_all(&[name]));
         }
     });
@@ -50,38 +49,38 @@ fn named(gateway: &Proxy) -> Option<u8> {
 async fn a_member_is_served_through_it() {
     let folder = TempDir::new("gateway-member");
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
-    // A scheme is of no matter.
+    // The gateway ignores an endpoint's URL scheme.
     let gateway = gateway(&[&format!("--endpoints={}", server.client_url())]);
     let wire = Wire::connect(&gateway.url()).await;
     let put: Result<pb::PutResponse, _> = wire.unary(ask::PUT, &ask::put("a", "b")).await;
-    assert_eq!(put.expect("a put").header.expect("a header").revision, 2);
+    assert_eq!(put.expect("put failed").header.expect("missing response header").revision, 2);
 }
 
 #[test]
 fn each_side_may_end_its_half_first() {
     let (member, address) = listener();
     let gateway = gateway(&[&format!("--endpoints={address}")]);
-    // The client ends first, and the member answers what it read.
+    // The client half-closes first and still receives the member's response.
     let mut client = connect(&gateway);
-    client.write_all(b"question").expect("sent");
-    client.shutdown(Shutdown::Write).expect("ended");
-    let (mut inner, _) = member.accept().expect("the gateway dials");
+    client.write_all(b"question").expect("write failed");
+    client.shutdown(Shutdown::Write).expect("failed to half-close the socket");
+    let (mut inner, _) = member.accept().expect("failed to accept a connection");
     let mut asked = String::new();
-    inner.read_to_string(&mut asked).expect("the end arrives");
-    inner.write_all(asked.to_uppercase().as_bytes()).expect("sent");
+    inner.read_to_string(&mut asked).expect("read failed");
+    inner.write_all(asked.to_uppercase().as_bytes()).expect("write failed");
     drop(inner);
     let mut answer = String::new();
-    client.read_to_string(&mut answer).expect("the answer arrives");
+    client.read_to_string(&mut answer).expect("read failed");
     assert_eq!(answer, "QUESTION");
-    // The member ends first, and still reads.
+    // The member half-closes first and still receives the client's data.
     let mut client = connect(&gateway);
-    let (mut inner, _) = member.accept().expect("the gateway dials");
-    inner.shutdown(Shutdown::Write).expect("ended");
-    assert_eq!(client.read(&mut [0]).expect("the end arrives"), 0);
-    client.write_all(b"late").expect("sent");
+    let (mut inner, _) = member.accept().expect("failed to accept a connection");
+    inner.shutdown(Shutdown::Write).expect("failed to half-close the socket");
+    assert_eq!(client.read(&mut [0]).expect("expected EOF"), 0);
+    client.write_all(b"late").expect("write failed");
     drop(client);
     let mut late = String::new();
-    inner.read_to_string(&mut late).expect("the rest arrives");
+    inner.read_to_string(&mut late).expect("read failed");
     assert_eq!(late, "late");
 }
 
@@ -105,7 +104,7 @@ fn members_have_turns_and_one_that_fails_is_passed_over_until_it_is_back() {
     ] {
         assert!(log.contains(&told), "no {told} in {log}");
     }
-    naming(TcpListener::bind(&gone).expect("nobody else takes it"), b'2');
+    naming(TcpListener::bind(&gone).expect("failed to bind the socket"), b'2');
     assert!(gateway.wait_for_log("\"msg\":\"activated\""), "{}", gateway.log());
     let both: Vec<u8> = (0..4).filter_map(|_| named(&gateway)).collect();
     assert!(both == b"1212" || both == b"2121", "{both:?}");
@@ -126,12 +125,12 @@ fn connections_that_ended_leave_nothing_behind() {
     naming(member, b'1');
     assert_eq!(named(&gateway), Some(b'1'));
     let folder = format!("/proc/{}/fd", gateway.pid());
-    let descriptors = || std::fs::read_dir(&folder).expect("it runs").count();
+    let descriptors = || std::fs::read_dir(&folder).expect("failed to list the directory").count();
     let before = descriptors();
     for _ in 0..50 {
         assert_eq!(named(&gateway), Some(b'1'));
     }
-    // The last of them may be closed a moment later.
+    // Poll, because the gateway may close the last connection slightly later.
     let settled = (0..10_000).any(|_| {
         let is_settled = descriptors() <= before;
         if !is_settled {

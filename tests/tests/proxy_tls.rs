@@ -1,4 +1,4 @@
-//! `etcd grpc-proxy` and TLS, users and wrong flags: who is let in by the proxy, who lets the proxy in, and as whom.
+//! Tests `etcd grpc-proxy` with TLS on both sides, with per-user authentication, and with invalid flags.
 
 mod tools;
 
@@ -13,7 +13,7 @@ use tools::{Said, ask, insist, our_etcdctl};
 const HERE: &[&str] = &["localhost", "127.0.0.1"];
 const READY: &str = "started gRPC proxy";
 
-/// An authority of the cluster, and a member that asks for certificates.
+/// A member that requires client certificates, with its CA and certificates with and without a common name.
 struct Secured {
     folder: TempDir,
     ca: Authority,
@@ -36,7 +36,7 @@ impl Secured {
         Secured { folder, ca, nameless, named, server }
     }
 
-    /// What the proxy shows to the member.
+    /// Returns the flags that make the proxy connect to the member with the given client certificate.
     fn to_member(&self, pair: &Pair) -> Vec<String> {
         let [cert, key] = pair.flags("cert", "key");
         vec![format!("--endpoints={}", self.server.client_url()), format!("--cacert={}", self.ca.file()), cert, key]
@@ -78,7 +78,7 @@ fn clients_show_certificates_to_the_proxy_and_the_proxy_to_the_member() {
     let folder = secured.folder.path();
     let plain = secured.start(Vec::new());
     assert_eq!(says(folder, plain.address(), &[], "put a b"), "OK\n");
-    // Its own clients have an authority of their own, one of them revoked.
+    // The proxy's clients use a separate CA, and one of their certificates is revoked.
     let ca = Authority::new(folder, "proxy-ca");
     let own = ca.issue(&Wish::both("proxy", "proxy", HERE));
     let (good, bad) = (ca.issue(&Wish::client("good", "x")), ca.issue(&Wish::client("bad", "y")));
@@ -135,7 +135,7 @@ fn everybody_calls_as_himself() {
     };
     done("", "put mine 1");
     done("", "put other 2");
-    // Kept for everybody, as long as there are no users.
+    // While auth is disabled, the proxy caches this serializable read for all clients.
     assert_eq!(done("", "get other --consistency=s --print-value-only"), "2\n");
     for line in [
         "user add root:r",
@@ -148,7 +148,7 @@ fn everybody_calls_as_himself() {
     ] {
         done("", line);
     }
-    // Not any more, neither here nor where somebody else asks for users.
+    // Once auth is enabled, the cached response must not bypass permission checks.
     refused("", "get other --consistency=s", "etcdserver: user name is empty");
     assert_eq!(done("alice:a", "get mine --print-value-only"), "1\n");
     assert_eq!(done("alice:a", "get mine --consistency=s --print-value-only"), "1\n");

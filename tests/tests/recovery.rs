@@ -1,4 +1,4 @@
-//! What interrupted starts, damage and second processes leave of a directory.
+//! Tests how a data directory is handled after an interrupted start, after corruption, and when a second process opens it.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::ask;
@@ -13,7 +13,7 @@ use tonic::Status;
 async fn members(server: &Server) -> pb::MemberListResponse {
     let wire = Wire::connect(&server.client_url()).await;
     let request = pb::MemberListRequest { linearizable: true };
-    wire.unary("/etcdserverpb.Cluster/MemberList", &request).await.expect("a list")
+    wire.unary("/etcdserverpb.Cluster/MemberList", &request).await.expect("list request failed")
 }
 
 async fn put(server: &Server, key: &str, value: &str) {
@@ -22,7 +22,7 @@ async fn put(server: &Server, key: &str, value: &str) {
     done.unwrap_or_else(|e| panic!("put {key}: {e}; log:\n{}", server.log()));
 }
 
-/// A first start may end (no space, a kill) before there is a log: the next one is the first again.
+/// If the first start fails before the WAL exists (full disk, kill), the next start must bootstrap from scratch.
 #[tokio::test]
 async fn a_first_start_that_was_interrupted_founds_nothing() {
     let folder = TempDir::new("interrupted");
@@ -35,10 +35,10 @@ async fn a_first_start_that_was_interrupted_founds_nothing() {
         launch.data_dir = folder.join(&parts.replace('/', "-"));
         match parts.strip_suffix("/db") {
             Some(dir) => {
-                fs::create_dir_all(launch.data_dir.join(dir)).expect("a new folder");
-                fs::write(launch.data_dir.join(parts), vec![0; 16384]).expect("a new file");
+                fs::create_dir_all(launch.data_dir.join(dir)).expect("failed to create the directory");
+                fs::write(launch.data_dir.join(parts), vec![0; 16384]).expect("failed to write the file");
             }
-            None => fs::create_dir_all(launch.data_dir.join(parts)).expect("a new folder"),
+            None => fs::create_dir_all(launch.data_dir.join(parts)).expect("failed to create the directory"),
         }
         let server = launch.try_start().unwrap_or_else(|refusal| panic!("{parts}: {refusal}"));
         let list = members(&server).await;
@@ -58,9 +58,9 @@ async fn a_second_process_touches_nothing_of_the_first() {
     let work =
         [data.join("member/snap/db.tmp.defrag"), data.join("member/snap/tmp.0.snap"), data.join("member/wal/7.tmp")];
     for path in &work {
-        fs::write(path, "in progress").expect("a writable folder");
+        fs::write(path, "in progress").expect("failed to write the file");
     }
-    let refusal = Launch::new(&our_etcd(), &data).try_start().expect_err("one process at a time");
+    let refusal = Launch::new(&our_etcd(), &data).try_start().expect_err("a second process should fail to lock the data directory");
     assert!(refusal.log.contains("lock"), "{refusal}");
     for path in &work {
         assert!(path.exists(), "{} is gone", path.display());
@@ -69,13 +69,13 @@ async fn a_second_process_touches_nothing_of_the_first() {
 }
 
 fn segment(data: &Path) -> std::path::PathBuf {
-    let entries = fs::read_dir(data.join("member/wal")).expect("the folder is there");
-    let mut segments: Vec<_> = entries.map(|e| e.expect("a folder can be listed").path()).collect();
+    let entries = fs::read_dir(data.join("member/wal")).expect("failed to list the directory");
+    let mut segments: Vec<_> = entries.map(|e| e.expect("failed to read a directory entry").path()).collect();
     segments.retain(|path| path.extension().is_some_and(|e| e == "wal"));
-    segments.into_iter().max().expect("a segment")
+    segments.into_iter().max().expect("no WAL segment found")
 }
 
-/// What is behind a sector of zeros that lost its checksum was acknowledged: cutting the log there would lose it.
+/// A CRC error in a record that contains a zeroed sector resembles a torn write. Truncating the WAL there would lose the acknowledged entries that follow it.
 #[tokio::test]
 async fn damage_inside_the_last_segment_is_no_torn_write() {
     let folder = TempDir::new("inside");
@@ -89,20 +89,20 @@ async fn damage_inside_the_last_segment_is_no_torn_write() {
     }
     server.kill();
     let path = segment(&data);
-    let mut bytes = fs::read(&path).expect("the file is there");
-    let key = bytes.windows(5).position(|w| w == b"zeros").expect("it is there");
+    let mut bytes = fs::read(&path).expect("failed to read the file");
+    let key = bytes.windows(5).position(|w| w == b"zeros").expect("the key is missing from the WAL");
     bytes[key + 1500] ^= 1;
-    fs::write(&path, &bytes).expect("the file is writable");
-    let refusal = launch.try_start().expect_err("the log is damaged");
-    for word in [".wal", "damaged at offset", "no torn write", "Restore"] {
+    fs::write(&path, &bytes).expect("failed to write the file");
+    let refusal = launch.try_start().expect_err("starting with a corrupted WAL should fail");
+    for word in [".wal", "damaged at offset", "not a torn write", "Restore"] {
         assert!(refusal.log.contains(word), "no {word:?} in {refusal}");
     }
-    assert_eq!(fs::read(&path).expect("the file is there"), bytes, "a refused start changes nothing");
+    assert_eq!(fs::read(&path).expect("failed to read the file"), bytes, "the failed start modified the WAL");
     bytes[key + 1500] ^= 1;
-    fs::write(&path, &bytes).expect("the file is writable");
+    fs::write(&path, &bytes).expect("failed to write the file");
     let server = launch.start();
     let wire = Wire::connect(&server.client_url()).await;
-    let all: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("a range");
+    let all: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("range request failed");
     assert_eq!(all.count, 21);
 }
 
@@ -118,24 +118,24 @@ async fn a_refused_start_leaves_the_page_store_as_it_was() {
         for n in 0..20 {
             put(&server, &format!("k{n}"), &value).await;
         }
-        let names = fs::read_dir(data.join("member/snap")).expect("the folder is there");
+        let names = fs::read_dir(data.join("member/snap")).expect("failed to list the directory");
         if names.filter_map(Result::ok).any(|e| e.path().extension().is_some_and(|e| e == "snap")) {
             break;
         }
     }
-    // At least one more checkpoint, when it stops: the older meta is behind this, but not behind the first snapshot.
+    // Force another backend flush at shutdown. The older meta page then predates this put, but not the first raft snapshot.
     put(&server, "last", "one").await;
     server.stop();
     let db = data.join("member/snap/db");
-    let mut bytes = fs::read(&db).expect("the file is there");
-    let txid = |at: usize| u64::from_le_bytes(bytes[at + 16 + 48..at + 16 + 56].try_into().expect("eight bytes"));
+    let mut bytes = fs::read(&db).expect("failed to read the file");
+    let txid = |at: usize| u64::from_le_bytes(bytes[at + 16 + 48..at + 16 + 56].try_into().expect("the slice has eight bytes"));
     let newest = if txid(0) > txid(4096) { 0 } else { 4096 };
     bytes[newest + 16 + 20] ^= 0xff;
     bytes.truncate(bytes.len() - bytes.len() % 4096);
-    fs::write(&db, &bytes).expect("the file is writable");
-    let log = fs::OpenOptions::new().write(true).open(segment(&data)).expect("it is there");
-    log.set_len(5000).expect("the file is writable");
-    let refusal = launch.try_start().expect_err("the log lost what was applied");
-    assert!(refusal.log.contains("is ahead of the log"), "{refusal}");
-    assert!(fs::read(&db).expect("the file is there") == bytes, "a refused start changed the page store");
+    fs::write(&db, &bytes).expect("failed to write the file");
+    let log = fs::OpenOptions::new().write(true).open(segment(&data)).expect("failed to open the file");
+    log.set_len(5000).expect("failed to truncate the file");
+    let refusal = launch.try_start().expect_err("starting with a WAL that lacks applied entries should fail");
+    assert!(refusal.log.contains("is ahead of the WAL"), "{refusal}");
+    assert!(fs::read(&db).expect("failed to read the file") == bytes, "the failed start modified the backend");
 }

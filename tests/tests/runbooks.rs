@@ -1,5 +1,4 @@
-//! docs/operations/runbooks.md, played: each chapter's lines are typed on machines of its own, which are a folder and an address
-//! each in a network namespace, and afterwards the data is there. Needs root, for the namespaces.
+//! Runs each section of docs/operations/runbooks.md and checks the data afterwards. Each machine is simulated by a directory and an IP address in a network namespace, which requires root.
 
 mod tools;
 
@@ -18,53 +17,53 @@ use tools::{Said, insist, our_etcdctl};
 
 const PAPER: &str = "docs/operations/runbooks.md";
 const ADDRESSES: [&str; 3] = ["10.0.0.11", "10.0.0.12", "10.0.0.13"];
-/// What every chapter must leave as it is.
+/// A key and value that must survive every runbook.
 const KEPT: (&str, &str) = ("/registry/kept", "this");
-/// Paths of the paper that a machine has for itself.
+/// Paths in the runbooks that are mapped into each simulated machine's own directory.
 const OWN: [&str; 3] = ["/var/lib/etcd", "/etc/", "/usr/local/bin/"];
 
-/// A block of the paper that is no terminal, by what it begins with.
+/// Returns the code block of the document that starts with `prefix`.
 fn block(begins: &str) -> String {
     let paper = read_source(PAPER);
     let at = paper.find(&format!("```\n{begins}")).unwrap_or_else(|| panic!("no block begins with {begins}"));
-    paper[at + 4..].split("```").next().expect("at least one part").to_owned()
+    paper[at + 4..].split("```").next().expect("split yields at least one item").to_owned()
 }
 
-/// Machine and command of each line of a chapter.
+/// Returns the machine index and command of each line in a section's code blocks.
 fn lines(chapter: &str) -> Vec<(usize, String)> {
     let paper = read_source(PAPER);
     let (_, after) = paper.split_once(&format!("\n## {chapter}\n")).unwrap_or_else(|| panic!("no chapter {chapter}"));
-    let section = after.split("\n## ").next().expect("at least one part");
-    // What stands between two fences.
+    let section = after.split("\n## ").next().expect("split yields at least one item");
+    // Every second part is the inside of a fenced code block.
     let typed = section.split("```\n").skip(1).step_by(2).flat_map(str::lines).map(|line| {
-        let (machine, command) = line.split_once("$ ").unwrap_or_else(|| panic!("{line}: nobody's line"));
-        let n: usize = machine.trim_start_matches('m').parse().unwrap_or_else(|_| panic!("{line}: whose?"));
+        let (machine, command) = line.split_once("$ ").unwrap_or_else(|| panic!("{line}: missing machine prompt"));
+        let n: usize = machine.trim_start_matches('m').parse().unwrap_or_else(|_| panic!("{line}: invalid machine name"));
         (n - 1, command.to_owned())
     });
     let typed: Vec<_> = typed.collect();
-    assert!(!typed.is_empty(), "{chapter} has no terminal");
+    assert!(!typed.is_empty(), "{chapter} has no commands");
     typed
 }
 
-/// A program in a folder of the test's own, which becomes another one.
+/// Writes an executable shell script, used as a stand-in for an installed program.
 fn script(path: &Path, body: &str) {
-    std::fs::create_dir_all(path.parent().expect("it has a folder")).expect("the test's own folder");
-    std::fs::write(path, format!("#!/bin/sh\n{body}\n")).expect("the test's own folder");
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).expect("the test's own file");
+    std::fs::create_dir_all(path.parent().expect("the path has no parent")).expect("failed to create the directory");
+    std::fs::write(path, format!("#!/bin/sh\n{body}\n")).expect("failed to write the file");
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).expect("failed to set permissions");
 }
 
-/// What the chapters do with what a package or an image would have.
+/// Simulated machines with the binaries, configuration and systemd unit that the runbooks assume.
 struct Stage {
     folder: TempDir,
     secure: bool,
     running: Vec<Option<Server>>,
-    /// Started with `--no-block`.
+    /// Servers that were started with `systemctl start --no-block` and may not be ready yet.
     starting: Vec<Option<JoinHandle<Server>>>,
     members: usize,
 }
 
 impl Stage {
-    /// A cluster of so many members that serves, with a backup of what it holds.
+    /// Starts a cluster of `members` members and writes test data. Without TLS, also saves a backup.
     fn set(members: usize, secure: bool, settings: &str) -> Stage {
         let folder = TempDir::for_cluster("runbook");
         let none = || (0..members).map(|_| None).collect();
@@ -89,23 +88,23 @@ impl Stage {
         stage
     }
 
-    /// Programs and settings of each machine.
+    /// Installs the binaries and configuration on each simulated machine.
     fn install(&self, settings: &str) {
         let shared = self.folder.path();
-        std::fs::create_dir_all(shared.join("backup")).expect("the test's own folder");
+        std::fs::create_dir_all(shared.join("backup")).expect("failed to create the directory");
         let etcd = our_etcd();
-        // The new version is another file that becomes the same program.
+        // Simulate a newer release with a different wrapper script for the same binary.
         script(&shared.join("backup/etcd"), &format!("# newer\nexec {} \"$@\"", etcd.display()));
         script(
             &shared.join("bin/tls-setup"),
             &format!("exec {} \"$@\"", source("contrib/tls-setup/tls-setup").display()),
         );
-        // The user etcd need not be there; the folder must.
+        // Stub `chown`, because the `etcd` user may not exist. The stub still checks that the directory does.
         script(&shared.join("bin/chown"), "[ \"$1 $2\" = '-R etcd:etcd' ] && [ -d \"$3\" ]");
         let common = block("ETCD_NAME=m1");
         for (n, address) in ADDRESSES.iter().enumerate().take(self.members) {
             let own = |line: &str| match line.starts_with("ETCD_INITIAL_CLUSTER=") {
-                true if self.members == 1 => line.split(',').next().expect("at least one part").to_owned(),
+                true if self.members == 1 => line.split(',').next().expect("split yields at least one item").to_owned(),
                 true => line.to_owned(),
                 false => line.replace("m1", &format!("m{}", n + 1)).replace(ADDRESSES[0], address),
             };
@@ -114,9 +113,9 @@ impl Stage {
                 file = file.replace("http:", "https:") + &secure_settings();
             }
             for folder in ["etc/default", "etc/etcd", "var/lib/etcd"] {
-                std::fs::create_dir_all(self.machine(n).join(folder)).expect("the test's own folder");
+                std::fs::create_dir_all(self.machine(n).join(folder)).expect("failed to create the directory");
             }
-            std::fs::write(self.machine(n).join("etc/default/etcd"), file).expect("the test's own folder");
+            std::fs::write(self.machine(n).join("etc/default/etcd"), file).expect("failed to write the file");
             script(&self.machine(n).join("usr/local/bin/etcd"), &format!("exec {} \"$@\"", etcd.display()));
         }
     }
@@ -125,7 +124,7 @@ impl Stage {
         self.folder.join(&format!("m{}", n + 1))
     }
 
-    /// The line with the paths that it means here.
+    /// Rewrites the absolute paths in `line` to those of simulated machine `n`.
     fn local(&self, n: usize, line: &str) -> String {
         let mut line = line.replace("/backup", &self.folder.join("backup").display().to_string());
         for path in OWN {
@@ -134,10 +133,10 @@ impl Stage {
         line
     }
 
-    /// A line in a shell of root's on a machine.
+    /// Runs a shell command as root on simulated machine `n`.
     fn shell(&self, n: usize, line: &str) -> Said {
-        let tools = our_etcdctl().parent().expect("it has a folder").to_owned();
-        let system = std::env::var("PATH").expect("tests have one");
+        let tools = our_etcdctl().parent().expect("the path has no parent").to_owned();
+        let system = std::env::var("PATH").expect("PATH is not set");
         let bin = [self.machine(n).join("usr/local/bin"), self.folder.join("bin"), tools];
         let path = bin.map(|folder| folder.display().to_string()).join(":") + ":" + &system;
         let mut command = Command::new("env");
@@ -147,21 +146,21 @@ impl Stage {
         Said { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
     }
 
-    /// The variable as the paper exports it, for the members that there are.
+    /// Returns the document's `ETCDCTL_ENDPOINTS` assignment, limited to the members in use.
     fn endpoints(&self) -> String {
         let line = block("export ETCDCTL_ENDPOINTS");
-        let (name, all) = line.trim().trim_start_matches("export ").split_once('=').expect("it is set");
+        let (name, all) = line.trim().trim_start_matches("export ").split_once('=').expect("expected NAME=VALUE");
         let first = all.split(',').take(self.members).collect::<Vec<_>>().join(",");
         let first = if self.secure { first.replace("http:", "https:") } else { first };
         format!("{name}={first}")
     }
 
-    /// A line that must do what it is for.
+    /// Runs a shell command, retrying transient errors. Asserts success and returns its stdout.
     fn insist(&self, n: usize, line: &str) -> String {
         let end = Instant::now() + PATIENCE;
         loop {
             let said = insist(|| self.shell(n, line));
-            // Connections between members count when they have stood for 5 s.
+            // Membership changes are rejected until the peers have been connected for 5 s.
             let early = said.err.contains("unhealthy cluster") || said.err.contains("unhealthy:");
             if !early || Instant::now() > end {
                 assert_eq!(said.code, Some(0), "m{}$ {line}\n{said:?}\n{}", n + 1, self.logs());
@@ -170,13 +169,13 @@ impl Stage {
         }
     }
 
-    /// The same with etcdctl at all members.
+    /// Runs etcdctl with all members as endpoints, asserts success and returns its stdout.
     fn etcdctl(&self, line: &str) -> String {
         let pki = "--cacert /backup/pki/ca.crt --cert /backup/pki/client.crt --key /backup/pki/client.key ";
         self.insist(0, &format!("etcdctl {}{line}", if self.secure { pki } else { "" }))
     }
 
-    /// What the unit does.
+    /// Simulates `systemctl start` and `systemctl stop` for the etcd unit on machine `n`.
     fn systemctl(&mut self, n: usize, verb: &str) {
         match verb {
             "stop etcd" => {
@@ -186,7 +185,7 @@ impl Stage {
                 let server = self.starts(n).join();
                 self.running[n] = Some(server.unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
                 for (n, start) in self.starting.iter_mut().enumerate() {
-                    let server = start.take().map(|start| start.join().expect("it serves"));
+                    let server = start.take().map(|start| start.join().expect("the thread panicked"));
                     self.running[n] = self.running[n].take().or(server);
                 }
             }
@@ -200,14 +199,14 @@ impl Stage {
         let mut launch = Launch::bare(&machine.join("usr/local/bin/etcd"), ADDRESSES[n]);
         let data = machine.join("var/lib/etcd/default").display().to_string();
         launch.env = BTreeMap::from([("ETCD_DATA_DIR".to_owned(), data)]);
-        let file = std::fs::read_to_string(machine.join("etc/default/etcd")).expect("the test's own file");
+        let file = std::fs::read_to_string(machine.join("etc/default/etcd")).expect("failed to read the file");
         let settings = file.lines().filter_map(|line| line.split_once('='));
         launch.env.extend(settings.map(|(name, value)| (name.to_owned(), self.local(n, value))));
         std::thread::spawn(move || launch.try_start().unwrap_or_else(|refusal| panic!("{refusal}")))
     }
 
     fn server(&mut self, n: usize) -> Server {
-        self.running[n].take().unwrap_or_else(|| panic!("m{} does not run", n + 1))
+        self.running[n].take().unwrap_or_else(|| panic!("m{} is not running", n + 1))
     }
 
     fn logs(&self) -> String {
@@ -223,7 +222,7 @@ impl Stage {
         }
     }
 
-    /// Each member that runs has it; so many do.
+    /// Asserts that exactly `running` members are running and that each returns `value` for `key`.
     fn check(&self, running: usize, flags: &str, key: &str, value: Option<&str>) {
         let seats: Vec<usize> = (0..self.members).filter(|n| self.running[*n].is_some()).collect();
         assert_eq!(seats.len(), running);
@@ -235,11 +234,11 @@ impl Stage {
         }
     }
 
-    /// What was there before the backup, and what came after it.
+    /// Asserts that data written before the backup is present and that later data is gone.
     fn check_restored(&self, running: usize) {
         self.check(running, "", KEPT.0, Some(KEPT.1));
         self.check(running, "", "/registry/later", None);
-        // The revision is beyond all that watchers of the old cluster have seen.
+        // The revision must be bumped past any that watchers of the old cluster have seen.
         let status = self.insist(0, "etcdctl --endpoints=http://10.0.0.11:2379 endpoint status -w json");
         let revision = status.split("\"revision\":").nth(1).and_then(|rest| rest.split([',', '}']).next());
         assert!(revision.and_then(|n| n.parse::<u64>().ok()).is_some_and(|n| n >= 1_000_000_000), "{status}");
@@ -256,7 +255,7 @@ fn secure_settings() -> String {
     sides.concat()
 }
 
-/// A chapter, where its machines have their addresses.
+/// Runs `work` in a network namespace with the runbooks' IP addresses, or skips it if that is unavailable.
 fn on_machines(work: impl FnOnce() + Send) {
     let Some(net) = Net::of_addresses(&ADDRESSES) else { return };
     net::run(Some(&net), async { work() });
@@ -266,7 +265,7 @@ fn on_machines(work: impl FnOnce() + Send) {
 fn a_backup_holds_what_was_there() {
     on_machines(|| {
         let mut stage = Stage::set(3, false, "");
-        std::fs::remove_file(stage.folder.join("backup/etcd.db")).expect("the stage made one");
+        std::fs::remove_file(stage.folder.join("backup/etcd.db")).expect("failed to remove the file");
         stage.play("Back up");
         stage.check(3, "", KEPT.0, Some(KEPT.1));
         assert!(stage.folder.join("backup/etcd.db").is_file());
@@ -297,7 +296,7 @@ fn a_lost_quorum_comes_back() {
         let mut stage = Stage::set(3, false, "");
         stage.server(1).kill();
         stage.server(2).kill();
-        // The third may stay away: nobody asks it.
+        // Leave the third member down and exclude it from the endpoints.
         stage.members = 2;
         stage.play("Lost quorum");
         stage.check(2, "", "/registry/later", Some("that"));
@@ -353,9 +352,9 @@ fn a_full_quota_is_emptied() {
 fn certificates_are_renewed() {
     on_machines(|| {
         let mut stage = Stage::set(3, true, "");
-        let before = std::fs::read(stage.folder.join("backup/pki/server.crt")).expect("the stage made one");
+        let before = std::fs::read(stage.folder.join("backup/pki/server.crt")).expect("failed to read the file");
         stage.play("Renew certificates");
-        assert_ne!(std::fs::read(stage.folder.join("backup/pki/server.crt")).expect("it is there"), before);
+        assert_ne!(std::fs::read(stage.folder.join("backup/pki/server.crt")).expect("failed to read the file"), before);
         let flags = "--cacert /backup/pki/ca.crt --cert /backup/pki/client.crt --key /backup/pki/client.key";
         stage.check(3, flags, KEPT.0, Some(KEPT.1));
     });
@@ -368,7 +367,7 @@ fn an_authority_takes_over_from_another() {
         stage.play("Change the authority");
         let new = "--cacert /backup/new/ca.crt --cert /backup/new/client.crt --key /backup/new/client.key";
         stage.check(3, new, KEPT.0, Some(KEPT.1));
-        // Who comes with the old one's certificate is a stranger now.
+        // A client certificate from the old CA is now rejected.
         let old = "etcdctl --cacert /backup/new/ca.crt --cert /backup/pki/client.crt --key /backup/pki/client.key";
         let said = stage.shell(0, &format!("{old} --command-timeout=5s get {}", KEPT.0));
         assert_ne!(said.code, Some(0), "{said:?}");
@@ -382,8 +381,8 @@ fn programs_are_exchanged() {
         stage.play("Upgrade and downgrade");
         stage.check(3, "", "/registry/later", Some("that"));
         for n in 0..3 {
-            let program = std::fs::read(stage.machine(n).join("usr/local/bin/etcd")).expect("it is installed");
-            assert_eq!(program, std::fs::read(stage.folder.join("backup/etcd")).expect("the stage made it"));
+            let program = std::fs::read(stage.machine(n).join("usr/local/bin/etcd")).expect("failed to read the file");
+            assert_eq!(program, std::fs::read(stage.folder.join("backup/etcd")).expect("failed to read the file"));
         }
     });
 }
@@ -395,6 +394,6 @@ fn every_chapter_is_played() {
     let chapters: Vec<&str> = paper.split("\n## ").skip(1).filter_map(|chapter| chapter.lines().next()).collect();
     assert!(chapters.len() > 9, "{chapters:?}");
     for chapter in chapters {
-        assert!(tests.contains(&format!("(\"{chapter}\")")), "{chapter} is not played");
+        assert!(tests.contains(&format!("(\"{chapter}\")")), "runbook {chapter} has no test");
     }
 }

@@ -1,6 +1,6 @@
-//! One member's syncs take two seconds while clients put through each of three. strace delays them, so that Go's members, which
-//! are built without failpoints, can stand in the same scene: by hand with `OXETCD_BIN`, and `OXETCD_SLOW_SECONDS=20`. What the
-//! clients waited is printed. The same by a failpoint: crates/etcd/tests/failpoints.rs.
+//! Delays one member's fsyncs by two seconds while clients send puts to each of three members, and prints the longest stalls.
+//!
+//! The delay is injected with strace, so it also works on Go etcd builds without failpoints: set `OXETCD_BIN` and `OXETCD_SLOW_SECONDS=20`. crates/etcd/tests/failpoints.rs has the failpoint-based equivalent.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::cluster::Seats;
@@ -12,12 +12,12 @@ use std::io::{BufRead as _, BufReader};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Between a client's answer and its next put.
+/// Delay between a response and the client's next put.
 const PAUSE: Duration = Duration::from_millis(2);
-/// More than a member gives a request.
+/// Client timeout, which is longer than the server's request timeout.
 const ANSWER: Duration = Duration::from_secs(10);
 
-/// A process's syncs are slow until this is dropped.
+/// An attached strace that delays a process's fsyncs until it is dropped.
 struct Delay(Child);
 
 impl Delay {
@@ -27,23 +27,23 @@ impl Delay {
         strace.args(["-e", "inject=fdatasync,fsync:delay_exit=2000000"]);
         let mut delay = Delay(strace.stderr(Stdio::piped()).spawn().map_err(|e| format!("strace: {e}"))?);
         let mut said = String::new();
-        BufReader::new(delay.0.stderr.as_mut().expect("it is piped")).read_line(&mut said).expect("it speaks");
+        BufReader::new(delay.0.stderr.as_mut().expect("stdio should be piped")).read_line(&mut said).expect("read failed");
         if said.contains(" attached") { Ok(delay) } else { Err(said) }
     }
 }
 
 impl Drop for Delay {
     fn drop(&mut self) {
-        self.0.kill().and_then(|()| self.0.wait()).expect("it is a child of this process");
+        self.0.kill().and_then(|()| self.0.wait()).expect("failed to kill the process");
     }
 }
 
-/// What one client met.
+/// Put statistics of one client.
 #[derive(Debug, Default)]
 struct Served {
     puts: u64,
     failed: u64,
-    /// Without a put that was acknowledged.
+    /// Longest period without a successful put.
     longest: Duration,
 }
 
@@ -61,7 +61,7 @@ async fn puts(wire: Wire, until: Instant) -> Served {
     served
 }
 
-/// Whether this machine stood still meanwhile, for half an election timeout: then elections say nothing of disks.
+/// Returns whether the test machine stalls for half an election timeout before `deadline`. If it does, elections cannot be attributed to the slow disk.
 async fn stands_still(until: Instant) -> bool {
     while let Some(before) = Some(Instant::now()).filter(|now| *now < until) {
         tokio::time::sleep(10 * PAUSE).await;
@@ -72,7 +72,7 @@ async fn stands_still(until: Instant) -> bool {
     false
 }
 
-/// Seat 0 leads. Answers who does in the end, and how many terms have passed.
+/// Slows the disk of member `slow` while member 0 is the leader. Returns the final leader and the number of terms that passed, or `None` if skipped.
 async fn with_slow_disk(slow: usize) -> Option<(usize, u64)> {
     let folder = TempDir::for_cluster("slow-disk");
     let seats = Seats::found(&vec![our_etcd(); 3], folder.path(), &[]);
@@ -83,16 +83,16 @@ async fn with_slow_disk(slow: usize) -> Option<(usize, u64)> {
     let until = Instant::now() + Duration::from_secs(count("OXETCD_SLOW_SECONDS", 6));
     let clients = [0, 1, 2].map(|n| tokio::spawn(puts(Wire::lazy(&seats.url(n), ANSWER), until)));
     if stands_still(until).await {
-        skipped!("slow disks: this machine stood still");
+        skipped!("slow disks: the test machine stalled");
         return None;
     }
     for (n, client) in clients.into_iter().enumerate() {
-        let served = client.await.expect("it ends");
+        let served = client.await.expect("the task panicked");
         println!("disk {slow} is slow, through member {n}: {served:.2?}");
-        assert!(n == slow || served.puts > 10, "a healthy majority waits for the slow disk");
+        assert!(n == slow || served.puts > 10, "the slow disk stalled the healthy majority");
     }
     let after = (seats.leader().await, seats.term().await - term);
-    println!("disk {slow} is slow: (leader, terms later) {after:?}");
+    println!("disk {slow} is slow: (leader, terms elapsed) = {after:?}");
     drop(delay);
     seats.agree().await;
     Some(after)

@@ -1,4 +1,4 @@
-//! Spans of calls (`--enable-distributed-tracing`) as an OpenTelemetry collector gets them, beside Go etcd 3.7's.
+//! Compares the spans that `--enable-distributed-tracing` exports to an OpenTelemetry collector with Go etcd 3.7's.
 
 use api::pb::etcdserverpb as pb;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{TraceService, TraceServiceServer};
@@ -20,18 +20,20 @@ use tonic::transport::server::TcpIncoming;
 const PATIENCE: Duration = Duration::from_secs(120);
 const SECRET: &str = "planted-secret";
 const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
-/// A trace of somebody else's, who has it collected, and who has not.
+/// A W3C `traceparent` header with the sampled flag set.
 const SAMPLED: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+/// A W3C `traceparent` header with the sampled flag cleared.
 const NOT_SAMPLED: &str = "00-1bf7651916cd43dd8448eb211c80319c-b7ad6b7169203331-00";
-/// How long spans may wait for others, ms: not at all, or until the member stops.
+/// Span batching delay, in milliseconds, that exports almost immediately.
 const AT_ONCE: &str = "20";
+/// Span batching delay, in milliseconds, that defers the export until shutdown.
 const NEVER: &str = "100000000";
 
-/// Takes what is exported.
+/// An in-process OpenTelemetry collector that records exported spans.
 struct Collector {
     address: String,
     exports: mpsc::UnboundedReceiver<ExportTraceServiceRequest>,
-    /// What came so far.
+    /// The server spans received so far.
     spans: Vec<Seen>,
     bytes: Vec<u8>,
 }
@@ -49,17 +51,17 @@ impl TraceService for Service {
     }
 }
 
-/// A span of a call, as far as two servers' are alike: Go's have events of what happens within.
+/// The parts of an RPC span that are compared. Span events are omitted, because Go etcd's describe its internals.
 #[derive(Clone, Debug, PartialEq)]
 struct Seen {
     name: String,
     kind: i32,
     resource: BTreeMap<String, String>,
     attributes: BTreeMap<String, String>,
-    /// Whose part it is: in hexadecimal digits.
+    /// The trace ID in hex, or `None` for a root span.
     trace: Option<String>,
     parent: String,
-    /// OpenTelemetry's: 0 is unset, 2 an error.
+    /// OpenTelemetry status code: 0 means unset and 2 means error.
     status: i32,
 }
 
@@ -79,8 +81,8 @@ fn hex(bytes: &[u8]) -> String {
 fn seen(span: &Span, resource: &BTreeMap<String, String>) -> Seen {
     let mut attributes = attributes(&span.attributes);
     assert!(span.start_time_unix_nano > 0 && span.end_time_unix_nano >= span.start_time_unix_nano, "{span:?}");
-    // The port is another each time.
-    let port = attributes.remove("server.port").expect("the server's port");
+    // Exclude the port, because it differs between runs.
+    let port = attributes.remove("server.port").expect("the span has no server.port attribute");
     assert!(port.parse::<u16>().is_ok(), "{port}");
     let parent = hex(&span.parent_span_id);
     Seen {
@@ -88,7 +90,7 @@ fn seen(span: &Span, resource: &BTreeMap<String, String>) -> Seen {
         kind: span.kind,
         resource: resource.clone(),
         attributes,
-        // Of its own it is by chance.
+        // Omit the trace ID of a root span, because it is random.
         trace: (!parent.is_empty()).then(|| hex(&span.trace_id)),
         parent,
         status: span.status.as_ref().map_or(0, |status| status.code),
@@ -97,8 +99,8 @@ fn seen(span: &Span, resource: &BTreeMap<String, String>) -> Seen {
 
 impl Collector {
     async fn start() -> Collector {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
-        let address = listener.local_addr().expect("it is bound").to_string();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("failed to bind the socket");
+        let address = listener.local_addr().expect("the socket has no local address").to_string();
         let (out, exports) = mpsc::unbounded_channel();
         let service = TraceServiceServer::new(Service(out));
         let server = tonic::transport::Server::builder();
@@ -106,12 +108,12 @@ impl Collector {
         Collector { address, exports, spans: Vec::new(), bytes: Vec::new() }
     }
 
-    /// A member whose spans come here.
+    /// Returns the launch configuration of a member that exports spans to this collector.
     fn launch(&self, binary: &Path, data: &Path, delay: &str, flags: &[&str]) -> Launch {
         let address = format!("--distributed-tracing-address={}", self.address);
         let own = ["--enable-distributed-tracing", address.as_str(), "--bcrypt-cost=4"];
         let mut launch = Launch::new(binary, data).with_flags(&own).with_flags(flags);
-        // As both SDKs understand it.
+        // oxetcd and Go etcd both honor this standard OpenTelemetry environment variable.
         launch.env.insert("OTEL_BSP_SCHEDULE_DELAY".to_owned(), delay.to_owned());
         launch
     }
@@ -120,10 +122,10 @@ impl Collector {
     async fn calls(&mut self, count: usize) -> &[Seen] {
         while self.spans.len() < count {
             let next = tokio::time::timeout(PATIENCE, self.exports.recv()).await;
-            let export = next.unwrap_or_else(|_| panic!("only {:#?}", self.spans)).expect("the collector goes on");
+            let export = next.unwrap_or_else(|_| panic!("timed out waiting for spans; received {:#?}", self.spans)).expect("the collector stopped");
             self.bytes.extend(export.encode_to_vec());
             for of in &export.resource_spans {
-                let resource = attributes(&of.resource.as_ref().expect("a resource").attributes);
+                let resource = attributes(&of.resource.as_ref().expect("the export has no resource").attributes);
                 let spans = of.scope_spans.iter().flat_map(|scope| &scope.spans);
                 self.spans.extend(spans.filter(|span| span.kind == 2).map(|span| seen(span, &resource)));
             }
@@ -132,7 +134,7 @@ impl Collector {
     }
 }
 
-/// Our program, and Go's where it is.
+/// Returns the oxetcd binary, followed by Go etcd's if it is available.
 fn programs() -> Vec<PathBuf> {
     let gos = Reference::find().map(|reference| reference.program("3.7", "etcd"));
     [our_etcd()].into_iter().chain(gos).collect()
@@ -142,7 +144,7 @@ async fn put(server: &Server, parent: Option<&str>) {
     let wire = Wire::connect(&server.client_url()).await;
     let metadata: Vec<_> = parent.map(|parent| ("traceparent", parent)).into_iter().collect();
     let message = ask::put("planted-key", SECRET).encode_to_vec();
-    wire.bytes(ask::PUT, message.into(), &metadata).await.expect("it is stored");
+    wire.bytes(ask::PUT, message.into(), &metadata).await.expect("put failed");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -161,15 +163,15 @@ async fn call_spans_match_go() {
         let wire = Wire::connect(&server.client_url()).await;
         let compact = pb::CompactionRequest { revision: 100, ..Default::default() };
         let compacted: Result<pb::CompactionResponse, _> = wire.unary(ask::COMPACT, &compact).await;
-        compacted.expect_err("that is in the future");
-        wire.bytes("/etcdserverpb.KV/Nothing", bytes::Bytes::new(), &[]).await.expect_err("there is no such method");
+        compacted.expect_err("compacting a future revision should fail");
+        wire.bytes("/etcdserverpb.KV/Nothing", bytes::Bytes::new(), &[]).await.expect_err("an unknown method should fail");
         let user = pb::AuthUserAddRequest { name: "u".into(), password: SECRET.into(), ..Default::default() };
         let added: Result<pb::AuthUserAddResponse, _> = wire.unary(USER_ADD, &user).await;
-        added.expect("it is added");
-        // Nobody's: its parent has it so.
+        added.expect("failed to add the user");
+        // This call exports no span, because its parent is not sampled.
         put(&server, Some(NOT_SAMPLED)).await;
         let (_, ended) = wire.collect::<_, pb::SnapshotResponse>(ask::SNAPSHOT, &pb::SnapshotRequest {}).await;
-        ended.expect("it ends well");
+        ended.expect("the snapshot stream failed");
         let known = |spans: &[Seen]| spans.iter().filter(|s| !s.name.contains("Nothing")).cloned().collect::<Vec<_>>();
         let mut count = 4;
         let spans = loop {
@@ -230,7 +232,7 @@ async fn a_collector_that_is_away_keeps_nobody_waiting() {
     launch.env.insert("OTEL_BSP_SCHEDULE_DELAY".to_owned(), AT_ONCE.to_owned());
     let server = launch.start();
     put(&server, Some(SAMPLED)).await;
-    assert!(server.wait_for_log("the collector takes no spans", PATIENCE), "{}", server.log());
+    assert!(server.wait_for_log("failed to export tracing spans", PATIENCE), "{}", server.log());
     put(&server, Some(SAMPLED)).await;
     server.stop();
 }
@@ -270,14 +272,14 @@ async fn child_spans_and_error_texts_match_go() {
             web::post(&server.client_address(), &format!("/v3/{path}"), body);
         }
         let wire = Wire::connect(&server.client_url()).await;
-        wire.collect::<_, pb::RangeStreamResponse>(ask::RANGE_STREAM, &ask::range("a", "z")).await.1.expect("a range");
+        wire.collect::<_, pb::RangeStreamResponse>(ask::RANGE_STREAM, &ask::range("a", "z")).await.1.expect("range request failed");
         let body = r#"{"create_request":{"key":"YQ==","range_end":"AA==","prev_kv":true}}"#;
         web::open(&server.client_address(), "POST", "/v3/watch", &[], body).hang_up();
 
         let (mut spans, mut children) = (Vec::<Span>::new(), BTreeMap::new());
         while children.len() < CHILDREN.len() {
             let next = tokio::time::timeout(PATIENCE, collector.exports.recv()).await;
-            let export = next.unwrap_or_else(|_| panic!("{etcd:?}: only {children:#?}")).expect("the collector runs");
+            let export = next.unwrap_or_else(|_| panic!("{etcd:?}: timed out waiting for child spans; received {children:#?}")).expect("the collector stopped");
             spans.extend(export.resource_spans.into_iter().flat_map(|of| of.scope_spans).flat_map(|of| of.spans));
             for span in &spans {
                 let Some(parent) = spans.iter().find(|parent| parent.span_id == span.parent_span_id) else { continue };
@@ -287,8 +289,8 @@ async fn child_spans_and_error_texts_match_go() {
                 }
             }
         }
-        let failed = spans.iter().find(|span| span.name == "v3electionpb.Election/Leader").expect("it has a child");
-        assert_eq!(failed.status.as_ref().expect("a status").message, "election: no leader");
+        let failed = spans.iter().find(|span| span.name == "v3electionpb.Election/Leader").expect("the Election/Leader span is missing");
+        assert_eq!(failed.status.as_ref().expect("failed to get the status").message, "election: no leader");
         assert_eq!(children["KV/Put put"].1["key"], "a");
         all.push(children);
     }
@@ -300,13 +302,13 @@ async fn the_exporter_connects_through_https_proxy() {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     let folder = TempDir::new("spans-proxy");
     let mut collector = Collector::start().await;
-    let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+    let proxy = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("failed to bind the socket");
     let flags = ["--distributed-tracing-address=collector.invalid:4317"];
     let mut launch = collector.launch(&our_etcd(), &folder.join("data"), AT_ONCE, &flags);
-    launch.env.insert("HTTPS_PROXY".into(), format!("http://{}", proxy.local_addr().expect("it is bound")));
+    launch.env.insert("HTTPS_PROXY".into(), format!("http://{}", proxy.local_addr().expect("the socket has no local address")));
     let server = launch.start();
     put(&server, Some(SAMPLED)).await;
-    let (mut client, _) = tokio::time::timeout(PATIENCE, proxy.accept()).await.expect("the proxy is used").unwrap();
+    let (mut client, _) = tokio::time::timeout(PATIENCE, proxy.accept()).await.expect("the exporter did not connect to the proxy").unwrap();
     let mut header = String::new();
     while !header.ends_with("\r\n\r\n") {
         header.push(client.read_u8().await.unwrap().into());

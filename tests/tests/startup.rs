@@ -1,5 +1,4 @@
-//! Bad flags, bad environments, bad directories: the server ends with a message that names cause and cure, and never
-//! with a panic; what crashes leave behind is no obstacle.
+//! Checks that invalid flags, environments and data directories make the server exit with the cause and a fix, never with a panic. Files left by a crash must not prevent a start.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::ask;
@@ -14,8 +13,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// A directory with 400 keys, a page tree of several pages, and a `.snap`: without one, whatever is missing from the
-/// page store could be, and would be, had from the log.
+/// Creates a data directory with 400 keys, a multi-page backend and a `.snap` file. Without the `.snap` file, the server would rebuild a lost backend from the WAL.
 async fn used_directory(folder: &TempDir) -> PathBuf {
     let data = folder.join("used");
     let server = Launch::new(&our_etcd(), &data).with_flags(&["--snapshot-count=100"]).start();
@@ -41,7 +39,7 @@ async fn fill(server: &Server, from: usize, to: usize) {
 fn refusal(launch: &Launch) -> Refusal {
     match launch.try_start() {
         Err(refusal) => refusal,
-        Ok(server) => panic!("it started; log:\n{}", server.log()),
+        Ok(server) => panic!("the server started unexpectedly; log:\n{}", server.log()),
     }
 }
 
@@ -54,48 +52,48 @@ fn assert_says(refusal: &Refusal, what: &str, code: i32, words: &[&str]) {
 }
 
 fn write_at(path: &Path, offset: u64, bytes: &[u8]) {
-    let mut file = OpenOptions::new().read(true).write(true).open(path).expect("the file is there");
-    file.seek(SeekFrom::Start(offset)).expect("files can be sought");
-    file.write_all(bytes).expect("the file is writable");
+    let mut file = OpenOptions::new().read(true).write(true).open(path).expect("failed to open the file");
+    file.seek(SeekFrom::Start(offset)).expect("seek failed");
+    file.write_all(bytes).expect("write failed");
 }
 
 fn flip(path: &Path, offset: u64) {
-    let mut file = OpenOptions::new().read(true).write(true).open(path).expect("the file is there");
+    let mut file = OpenOptions::new().read(true).write(true).open(path).expect("failed to open the file");
     let mut byte = [0];
-    file.seek(SeekFrom::Start(offset)).expect("files can be sought");
-    file.read_exact(&mut byte).expect("the offset is inside");
-    file.seek(SeekFrom::Start(offset)).expect("files can be sought");
-    file.write_all(&[byte[0] ^ 0x10]).expect("the file is writable");
+    file.seek(SeekFrom::Start(offset)).expect("seek failed");
+    file.read_exact(&mut byte).expect("read failed");
+    file.seek(SeekFrom::Start(offset)).expect("seek failed");
+    file.write_all(&[byte[0] ^ 0x10]).expect("write failed");
 }
 
-/// Where the words are first. A bit elsewhere may be one that nobody reads: records are padded.
+/// Returns the offset of the first occurrence of `needle` in a file. Corrupting an arbitrary offset instead could hit unused record padding.
 fn offset_of(path: &Path, words: &str) -> u64 {
-    let bytes = fs::read(path).expect("the file is there");
+    let bytes = fs::read(path).expect("failed to read the file");
     let at = bytes.windows(words.len()).position(|window| window == words.as_bytes());
-    at.expect("they are there") as u64
+    at.expect("the text was not found in the file") as u64
 }
 
-/// Replaces the words wherever they are.
+/// Replaces every occurrence of `needle` in a file with a string of the same length.
 fn replace(path: &Path, words: &str, others: &str) {
-    let mut bytes = fs::read(path).expect("the file is there");
+    let mut bytes = fs::read(path).expect("failed to read the file");
     let places = 0..=bytes.len() - words.len();
     let found: Vec<usize> = places.filter(|at| bytes[*at..].starts_with(words.as_bytes())).collect();
     assert!(!found.is_empty(), "no {words} in {}", path.display());
     for at in found {
         bytes[at..at + words.len()].copy_from_slice(others.as_bytes());
     }
-    fs::write(path, bytes).expect("the file is writable");
+    fs::write(path, bytes).expect("failed to write the file");
 }
 
 fn truncate(path: &Path, len: u64) {
-    let file = OpenOptions::new().write(true).open(path).expect("the file is there");
-    file.set_len(len).expect("the file is writable");
+    let file = OpenOptions::new().write(true).open(path).expect("failed to open the file");
+    file.set_len(len).expect("failed to truncate the file");
 }
 
-/// The folder's files of one kind, in order.
+/// Returns the sorted paths of the files in `dir` that end with `suffix`.
 fn files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).expect("the folder is there");
-    let mut paths: Vec<PathBuf> = entries.map(|e| e.expect("a folder can be listed").path()).collect();
+    let entries = fs::read_dir(dir).expect("failed to list the directory");
+    let mut paths: Vec<PathBuf> = entries.map(|e| e.expect("failed to read a directory entry").path()).collect();
     paths.retain(|p| p.to_string_lossy().ends_with(suffix));
     paths.sort();
     paths
@@ -108,9 +106,9 @@ async fn damaged_directories_are_refused_with_cause_and_cure() {
     let folder = TempDir::new("damage");
     let used = used_directory(&folder).await;
     let cases: &[(&str, Damage, &[&str])] = &[
-        ("an empty page store", |d| truncate(&d.join("member/snap/db"), 0), &["member/snap/db"]),
-        ("half a page of page store", |d| truncate(&d.join("member/snap/db"), 2000), &["member/snap/db"]),
-        ("a page store cut after its metas", |d| truncate(&d.join("member/snap/db"), 8192), &["page"]),
+        ("empty backend", |d| truncate(&d.join("member/snap/db"), 0), &["member/snap/db"]),
+        ("backend truncated to half a page", |d| truncate(&d.join("member/snap/db"), 2000), &["member/snap/db"]),
+        ("backend truncated after its meta pages", |d| truncate(&d.join("member/snap/db"), 8192), &["page"]),
         (
             "both metas damaged",
             |d| {
@@ -123,20 +121,20 @@ async fn damaged_directories_are_refused_with_cause_and_cure() {
             "every page but the metas overwritten",
             |d| {
                 let db = d.join("member/snap/db");
-                let len = fs::metadata(&db).expect("the file is there").len();
-                let junk = vec![0xff; usize::try_from(len - 8192).expect("a small file")];
+                let len = fs::metadata(&db).expect("failed to stat the file").len();
+                let junk = vec![0xff; usize::try_from(len - 8192).expect("the length is out of range")];
                 write_at(&db, 8192, &junk);
             },
             &["page"],
         ),
         (
-            "no page store",
-            |d| fs::remove_file(d.join("member/snap/db")).expect("it is there"),
+            "missing backend",
+            |d| fs::remove_file(d.join("member/snap/db")).expect("failed to remove the file"),
             &["of the backend is missing"],
         ),
-        ("no log", |d| fs::remove_dir_all(d.join("member/wal")).expect("it is there"), &["log directory", "--wal-dir"]),
+        ("missing WAL", |d| fs::remove_dir_all(d.join("member/wal")).expect("failed to remove the directory"), &["WAL directory", "--wal-dir"]),
         (
-            "a flipped bit inside the log",
+            "bit flip in the WAL",
             |d| {
                 let log = &files(&d.join("member/wal"), ".wal")[0];
                 flip(log, offset_of(log, "vvvvvvvv"));
@@ -144,15 +142,15 @@ async fn damaged_directories_are_refused_with_cause_and_cure() {
             &[".wal", "offset"],
         ),
         (
-            "a log cut far back",
-            |d| truncate(files(&d.join("member/wal"), ".wal").last().expect("a segment"), 9000),
+            "heavily truncated WAL",
+            |d| truncate(files(&d.join("member/wal"), ".wal").last().expect("no WAL segment found"), 9000),
             &["db"],
         ),
         (
-            "foreign files where the log belongs",
+            "unrelated files in the WAL directory",
             |d| {
-                fs::remove_dir_all(d.join("member")).expect("it is there");
-                fs::create_dir_all(d.join("member/wal/precious")).expect("a new folder");
+                fs::remove_dir_all(d.join("member")).expect("failed to remove the directory");
+                fs::create_dir_all(d.join("member/wal/precious")).expect("failed to create the directory");
             },
             &["member/wal", "precious", "empty"],
         ),
@@ -166,11 +164,11 @@ async fn damaged_directories_are_refused_with_cause_and_cure() {
             |d| replace(&d.join("member/snap/db"), "storageVersion3.7.0", "storageVersion3.8.0"),
             &["written by a newer etcd", "3.8.0", "etcdctl downgrade"],
         ),
-        ("an old proxy's data", |d| fs::create_dir(d.join("proxy")).expect("a new folder"), &["proxy", "remove"]),
+        ("an old proxy's data", |d| fs::create_dir(d.join("proxy")).expect("failed to create the directory"), &["proxy", "remove"]),
     ];
     for (n, (what, damage, words)) in cases.iter().enumerate() {
         let data = folder.join(&format!("case{n}"));
-        copy_dir(&used, &data).expect("a copy");
+        copy_dir(&used, &data).expect("failed to copy the directory");
         damage(&data);
         let refusal = refusal(&Launch::new(&our_etcd(), &data));
         assert_says(&refusal, what, 1, words);
@@ -182,16 +180,16 @@ async fn leftovers_of_crashes_are_no_obstacle() {
     let folder = TempDir::new("leftovers");
     let data = used_directory(&folder).await;
     for name in ["snap/db.tmp.123", "snap/0000000000000009.snap.broken", "snap/tmp.77", "wal/0.tmp", "wal/1.tmp"] {
-        fs::write(data.join("member").join(name), "half a file").expect("a writable folder");
+        fs::write(data.join("member").join(name), "half a file").expect("failed to write the file");
     }
-    // A torn tail: zeros after the last record are the preallocated rest; junk in it is what a crash tears.
+    // Kill the server while the newest entries are only in the WAL, followed by its preallocated zeros.
     let server = Launch::new(&our_etcd(), &data).with_flags(&["--backend-batch-interval=1h"]).start();
     fill(&server, 400, 410).await;
     server.kill();
     let server = Launch::new(&our_etcd(), &data).start();
     let wire = Wire::connect(&server.client_url()).await;
     let all: pb::RangeResponse =
-        wire.unary(ask::RANGE, &pb::RangeRequest { count_only: true, ..ask::everything() }).await.expect("a count");
+        wire.unary(ask::RANGE, &pb::RangeRequest { count_only: true, ..ask::everything() }).await.expect("failed to get the count");
     assert_eq!(all.count, 410);
     for name in ["snap/db.tmp.123", "snap/tmp.77", "wal/0.tmp"] {
         assert!(!data.join("member").join(name).exists(), "{name} is still there");
@@ -215,17 +213,17 @@ async fn a_port_in_use_is_refused_before_files_are_touched() {
     let mut second = Launch::new(&our_etcd(), &folder.join("b"));
     second.client_port = server.launch().client_port;
     assert_says(&refusal(&second), "port", 1, &["failed to start etcd", "bind: address already in use"]);
-    assert!(!folder.join("b").exists(), "nothing was made");
+    assert!(!folder.join("b").exists(), "the failed start created a data directory");
 }
 
 #[test]
 fn unusable_places_are_refused() {
     let folder = TempDir::new("places");
     let file = folder.join("file");
-    fs::write(&file, "x").expect("a writable folder");
+    fs::write(&file, "x").expect("failed to write the file");
     assert_says(&refusal(&Launch::new(&our_etcd(), &file)), "a file", 1, &["cannot access data directory", "file"]);
     let log = Launch::new(&our_etcd(), &folder.join("d")).with_flags(&["--log-outputs=/nonexistent/x.log"]);
-    assert_says(&refusal(&log), "a log in nowhere", 1, &["open /nonexistent/x.log: no such file or directory"]);
+    assert_says(&refusal(&log), "log file in a missing directory", 1, &["open /nonexistent/x.log: no such file or directory"]);
     let config = Launch::new(&our_etcd(), &folder.join("d")).with_flags(&["--config-file=/nonexistent"]);
     assert_says(&refusal(&config), "no config file", 1, &["open /nonexistent: no such file or directory"]);
 }
@@ -251,7 +249,7 @@ fn read_only_and_full_disks_are_refused() {
     ] {
         match on_tmpfs(options, "data") {
             Some(refusal) => assert_says(&refusal, what, 1, &words),
-            None => oxetcd_tests::skipped!("no right to mount a {what} file system"),
+            None => oxetcd_tests::skipped!("no permission to mount a {what} file system"),
         }
     }
 }
@@ -281,14 +279,14 @@ fn wrong_flags_end_with_code_2_and_wrong_settings_with_1() {
     ] {
         assert_says(&refusal(&launch().with_flags(&flags)), &flags.join(" "), code, &[word]);
     }
-    assert!(!folder.join("d").exists(), "no directory for a refused start");
+    assert!(!folder.join("d").exists(), "the failed start created a data directory");
     let version = run(Command::new(our_etcd()).arg("--version"));
     assert!(version.status.success() && text(&version.stdout).starts_with("etcd Version: 3.7.5\n"), "{version:?}");
     assert_eq!(text(&version.stdout).lines().count(), 5);
     assert!(run(Command::new(our_etcd()).arg("--help")).status.success());
 }
 
-/// Of three stops one is quick, at least: a machine that stands still makes others late.
+/// Requires only one of three shutdowns to be fast, because a stalled test machine can delay the others.
 #[tokio::test]
 async fn a_stop_is_quick_and_by_the_signal_even_with_open_streams() {
     const QUICK: Duration = Duration::from_millis(1500);
@@ -299,7 +297,7 @@ async fn a_stop_is_quick_and_by_the_signal_even_with_open_streams() {
             return;
         }
     }
-    panic!("three stops took {took:?}");
+    panic!("all three shutdowns were too slow: {took:?}");
 }
 
 async fn stop_with_a_stream() -> Duration {
@@ -309,14 +307,14 @@ async fn stop_with_a_stream() -> Duration {
     let wire = Wire::connect(&server.client_url()).await;
     let mut stream =
         wire.stream(ask::WATCH, prost::Message::encode_to_vec(&ask::create(ask::watch("a", ""))).into(), &[]);
-    let created: Option<pb::WatchResponse> = stream.next().await.expect("a watch");
+    let created: Option<pb::WatchResponse> = stream.next().await.expect("failed to create the watch");
     assert!(created.is_some_and(|c| c.created));
     let before = Instant::now();
     let status = server.stop();
     let took = before.elapsed();
     assert_eq!(status.signal(), Some(15), "{status}");
     let end = stream.next::<pb::WatchResponse>().await;
-    assert!(!matches!(end, Ok(Some(_))), "the stream ends: {end:?}");
+    assert!(!matches!(end, Ok(Some(_))), "the stream should have ended: {end:?}");
     took
 }
 
@@ -359,25 +357,25 @@ fn a_gateway_request_that_began_before_a_shutdown_is_served() {
     let folder = TempDir::new("gateway-shutdown");
     let mut server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let body = r#"{"key":"aw==","value":"dg=="}"#;
-    let mut http = std::net::TcpStream::connect(server.client_address()).expect("the server listens");
+    let mut http = std::net::TcpStream::connect(server.client_address()).expect("failed to connect");
     let length = body.len();
     write!(http, "POST /v3/kv/put HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: {length}\r\n\r\n")
-        .expect("the head is sent");
-    http.read_exact(&mut [0; b"HTTP/1.1 100 Continue\r\n\r\n".len()]).expect("the server asks for the body");
+        .expect("write failed");
+    http.read_exact(&mut [0; b"HTTP/1.1 100 Continue\r\n\r\n".len()]).expect("read failed");
     let mut grpc = RawConnection::open(&server.client_address());
     server.signal(rustix::process::Signal::TERM);
     grpc.until(|frame| frame.kind == GOAWAY);
-    http.write_all(body.as_bytes()).expect("the body is sent");
+    http.write_all(body.as_bytes()).expect("write failed");
     let mut response = String::new();
-    http.read_to_string(&mut response).expect("a response");
+    http.read_to_string(&mut response).expect("read failed");
     assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
     server.ended();
 }
 
-/// Flags and the word that our refusal holds; none: it runs.
+/// Server flags and the expected error text, or `None` if the server should start.
 type Told = (&'static [&'static str], Option<&'static str>);
 
-/// Each pair of flags is given to Go etcd, too, where there is one: both serve, or both end with the same code.
+/// Each set of flags is also passed to Go etcd, if available. Both servers must start, or both must exit with the same code.
 #[test]
 fn flags_are_taken_and_refused_as_by_go_etcd() {
     let folder = TempDir::new("as-go");
@@ -426,7 +424,7 @@ fn flags_are_taken_and_refused_as_by_go_etcd() {
     {
         for (m, program) in programs.iter().enumerate() {
             let mut launch = Launch::new(program, &folder.join(&format!("yaml-{n}-{m}")));
-            fs::write(&yaml, as_file(&launch) + text).expect("a writable folder");
+            fs::write(&yaml, as_file(&launch) + text).expect("failed to write the file");
             launch = launch.with_flags(&[&format!("--config-file={}", yaml.display())]);
             compare(&launch, word);
         }
@@ -446,10 +444,10 @@ fn compare(launch: &Launch, word: Option<&str>) {
     let what = format!("{} {:?}", launch.binary.display(), launch.flags);
     match (launch.try_start(), word) {
         (Ok(server), None) => drop(server),
-        (Ok(_), Some(word)) => panic!("{what}: it serves, and should say {word:?}"),
+        (Ok(_), Some(word)) => panic!("{what}: the server started, but should have failed with {word:?}"),
         (Err(refusal), None) => panic!("{what}: {refusal}"),
         (Err(refusal), Some(word)) => {
-            // Wrong flags, and a log level that Go etcd panics over.
+            // Exit code 2 is used for flag parse errors and for an invalid log level, on which Go etcd panics.
             let code = if ["invalid value", "unrecognized level"].contains(&word) { 2 } else { 1 };
             assert_eq!(refusal.code, Some(code), "{what}: {refusal}");
             assert!(refusal.log.contains(word), "{what}: no {word:?} in {refusal}");
@@ -463,7 +461,7 @@ fn a_cluster_may_name_this_host_otherwise_than_the_member_does() {
     let name = text(&run(&mut Command::new("hostname")).stdout);
     let lookup = run(Command::new("getent").args(["ahostsv4", name.trim()]));
     let Some(address) = text(&lookup.stdout).split_whitespace().next().map(str::to_owned) else {
-        oxetcd_tests::skipped!("this host's name has no address");
+        oxetcd_tests::skipped!("the local host name does not resolve");
         return;
     };
     let go = Reference::find().map(|reference| reference.program("3.7", "etcd"));
@@ -496,7 +494,7 @@ fn signals_that_go_programs_ignore_are_ignored() {
             server.log()
         );
         server.signal(Signal::QUIT);
-        // Nothing is left to stop, or soon will be: of two signals the one of the lower number comes first.
+        // SIGQUIT determines the exit code even if SIGTERM is also pending, because the lower-numbered signal is delivered first.
         let status = server.stop();
         assert_eq!(status.code(), Some(2), "{}: {status}", program.display());
     }

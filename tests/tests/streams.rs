@@ -1,4 +1,4 @@
-//! Streams, and what ends them: bad requests, deadlines, stops; and that nothing else does.
+//! Tests that gRPC streams end on invalid requests, deadlines and shutdown, and not otherwise.
 
 #[path = "streams/revocation.rs"]
 mod revocation;
@@ -42,25 +42,24 @@ async fn a_client_may_ask_for_many_watches_before_it_reads() {
             stream.send(&create(n));
         }
         for n in 1..=3000 {
-            let response: pb::WatchResponse = stream.next().await.expect("an answer").expect("no end");
+            let response: pb::WatchResponse = stream.next().await.expect("expected a response").expect("the stream ended unexpectedly");
             assert!(response.created && response.watch_id == n, "{n}: {response:?}");
         }
         for n in 1..=2999 {
             stream.send(&ask::cancel(n));
         }
         for n in 1..=2999 {
-            let response: pb::WatchResponse = stream.next().await.expect("an answer").expect("no end");
+            let response: pb::WatchResponse = stream.next().await.expect("expected a response").expect("the stream ended unexpectedly");
             assert!(response.canceled && response.watch_id == n, "{n}: {response:?}");
         }
         let put: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put("k3000", "v")).await;
-        put.expect("a put");
-        let response: pb::WatchResponse = stream.next().await.expect("an event").expect("no end");
+        put.expect("put failed");
+        let response: pb::WatchResponse = stream.next().await.expect("expected a watch event").expect("the stream ended unexpectedly");
         assert_eq!((response.watch_id, response.events.len()), (3000, 1));
     }
 }
 
-/// What was answered before a watch is no news to it, and none that follows is missed: with other streams, and without
-/// any, when nobody was told of the changes before.
+/// A new watch receives no event for a put that has already returned, and misses no later one. This is tested with and without another open watch stream, because events are not dispatched when there is none.
 #[tokio::test]
 async fn a_watch_begins_at_its_own_moment() {
     let folder = TempDir::new("moments");
@@ -74,7 +73,7 @@ async fn watch_again_and_again(data: &std::path::Path, others: bool) {
     let (wire, other) = (Wire::connect(&server.client_url()).await, Wire::connect(&server.client_url()).await);
     let put = async |wire: &Wire, key: &str| -> i64 {
         let put: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put(key, "v")).await;
-        put.expect("a put").header.expect("a header").revision
+        put.expect("put failed").header.expect("missing response header").revision
     };
     let idle = ask::create(ask::watch("nothing", "")).encode_to_vec();
     let _standing = others.then(|| other.stream(ask::WATCH, idle.into(), &[]));
@@ -88,10 +87,10 @@ async fn watch_again_and_again(data: &std::path::Path, others: bool) {
             let before = put(&wire, "k").await;
             let create = ask::create(ask::watch("k", ""));
             let mut stream = wire.stream(ask::WATCH, create.encode_to_vec().into(), &[]);
-            let created: pb::WatchResponse = stream.next().await.expect("an answer").expect("no end");
-            assert!(created.created && created.header.expect("a header").revision >= before, "{n}");
+            let created: pb::WatchResponse = stream.next().await.expect("expected a response").expect("the stream ended unexpectedly");
+            assert!(created.created && created.header.expect("missing response header").revision >= before, "{n}");
             let after = put(&wire, "k").await;
-            let told: pb::WatchResponse = stream.next().await.expect("an event").expect("no end");
+            let told: pb::WatchResponse = stream.next().await.expect("expected a watch event").expect("the stream ended unexpectedly");
             let revisions = told.events.iter().filter_map(|e| e.kv.as_ref()).map(|kv| kv.mod_revision);
             assert_eq!(revisions.collect::<Vec<_>>(), [after], "{n}");
         }
@@ -102,8 +101,7 @@ async fn watch_again_and_again(data: &std::path::Path, others: bool) {
     }
 }
 
-/// Many clients' puts are applied together, before any of their events is sent. A watcher that fell behind for that would be given
-/// several revisions in one response, from the history.
+/// Concurrent puts are applied in a batch before their events are sent. That must not make the watcher unsynced, which would show up as several revisions in one response.
 #[tokio::test]
 async fn a_watcher_keeps_up_with_a_thousand_puts_at_once() {
     const PUTS: usize = 1000;
@@ -111,14 +109,14 @@ async fn a_watcher_keeps_up_with_a_thousand_puts_at_once() {
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let wire = std::sync::Arc::new(Wire::connect(&server.client_url()).await);
     let mut stream = wire.stream(ask::WATCH, ask::create(ask::watch("k", "")).encode_to_vec().into(), &[]);
-    let created: pb::WatchResponse = stream.next().await.expect("an answer").expect("no end");
+    let created: pb::WatchResponse = stream.next().await.expect("expected a response").expect("the stream ended unexpectedly");
     assert!(created.created);
     let put = |wire: std::sync::Arc<Wire>| async move {
-        let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", "v")).await.expect("a put");
+        let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", "v")).await.expect("put failed");
     };
     let puts: tokio::task::JoinSet<()> = std::iter::repeat_n(wire.clone(), PUTS).map(put).collect();
     for n in 0..PUTS {
-        let told: pb::WatchResponse = stream.next().await.expect("an event").expect("no end");
+        let told: pb::WatchResponse = stream.next().await.expect("expected a watch event").expect("the stream ended unexpectedly");
         assert_eq!(told.events.len(), 1, "response {n}");
     }
     puts.join_all().await;
@@ -131,21 +129,21 @@ async fn watchers_that_a_compaction_overtakes_are_all_told() {
     let wire = Wire::connect(&server.client_url()).await;
     for n in 0..10 {
         let put: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put("k", &n.to_string())).await;
-        put.expect("a put");
+        put.expect("put failed");
     }
     let compacted: Result<pb::CompactionResponse, Status> = wire.unary(ask::COMPACT, &ask::compact(8)).await;
-    compacted.expect("a compaction");
+    compacted.expect("compaction failed");
     let create = |n: i64| {
         ask::create(pb::WatchCreateRequest { watch_id: n, start_revision: 2, ..ask::watch(&format!("k{n}"), "") })
     };
     let mut stream = wire.stream(ask::WATCH, create(1).encode_to_vec().into(), &[]);
-    // More than the stream's outbox holds.
+    // Create more watchers than the stream's outbox can hold responses for.
     for n in 2..=3000 {
         stream.send(&create(n));
     }
     let mut told = std::collections::BTreeSet::new();
     while told.len() < 3000 {
-        let response: pb::WatchResponse = stream.next().await.expect("an answer").expect("no end");
+        let response: pb::WatchResponse = stream.next().await.expect("expected a response").expect("the stream ended unexpectedly");
         if response.canceled {
             assert_eq!(response.compact_revision, 8);
             assert!(told.insert(response.watch_id), "{response:?}");
@@ -165,7 +163,7 @@ async fn a_request_that_cannot_be_read_ends_its_stream_with_gos_error() {
                 (huge.clone(), Code::ResourceExhausted, "grpc: received message larger than max (3145728 vs. 2097152)"),
             ] {
                 let mut stream = wire.stream(path, message, &[]);
-                let ended = stream.next::<pb::WatchResponse>().await.expect_err("it ends with an error");
+                let ended = stream.next::<pb::WatchResponse>().await.expect_err("the stream should end with an error");
                 assert_eq!(ended.code(), code, "{path}: {ended}");
                 assert!(ended.message().starts_with(text), "{path}: {ended}");
             }
@@ -173,9 +171,9 @@ async fn a_request_that_cannot_be_read_ends_its_stream_with_gos_error() {
     }
 }
 
-/// The status of a call with a deadline, as the server sends it: tonic's client would keep the time itself.
+/// Returns the `grpc-status` of a call with a deadline. Uses raw HTTP/2, because tonic's client would enforce the deadline itself.
 async fn status_of(server: &Server, path: &str, message: &[u8], timeout: &str) -> String {
-    let length = u32::try_from(message.len()).expect("a short message").to_be_bytes();
+    let length = u32::try_from(message.len()).expect("the length is out of range").to_be_bytes();
     let body = Bytes::from([&[0], &length[..], message].concat());
     let headers = [("content-type", "application/grpc"), ("te", "trailers"), ("grpc-timeout", timeout)];
     match oxetcd_tests::http::post(&server.client_address(), path, &headers, body).await {
@@ -183,7 +181,7 @@ async fn status_of(server: &Server, path: &str, message: &[u8], timeout: &str) -
             let status = answer.fields.into_iter().find(|(name, _)| name == "grpc-status");
             status.map(|(_, code)| code).unwrap_or_default()
         }
-        // Go resets the stream when the time is over, and its status may come too late for it.
+        // At the deadline, Go etcd may reset the stream before sending the status. Treat that as DEADLINE_EXCEEDED.
         Err(e) if e.contains("stream no longer needed") => "4".into(),
         Err(e) => e,
     }
@@ -197,12 +195,12 @@ async fn a_deadline_ends_streams_and_keeps_late_calls_from_beginning() {
         let create = ask::create(ask::watch("k", "")).encode_to_vec();
         assert_eq!(status_of(&server, ask::WATCH, &create, "300m").await, "4");
         assert_eq!(status_of(&server, ask::PUT, &ask::put("late", "v").encode_to_vec(), "0n").await, "4");
-        let held: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get("late")).await.expect("a range");
+        let held: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get("late")).await.expect("range request failed");
         assert_eq!(held.count, 0);
     }
 }
 
-/// A stop waits for answers that are being taken, however slowly.
+/// A graceful shutdown waits for responses that clients are still reading, even slowly.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stop_lets_a_slow_reader_have_its_answer() {
     let folder = TempDir::new("slowstop");
@@ -211,37 +209,37 @@ async fn a_stop_lets_a_slow_reader_have_its_answer() {
     let value = "v".repeat(1_000_000);
     for n in 0..20 {
         let done: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put(&format!("big{n}"), &value)).await;
-        done.expect("a put");
+        done.expect("put failed");
     }
-    let tcp = tokio::net::TcpStream::connect(server.client_address()).await.expect("the server listens");
-    let (client, connection) = h2::client::handshake(tcp).await.expect("HTTP/2");
+    let tcp = tokio::net::TcpStream::connect(server.client_address()).await.expect("failed to connect");
+    let (client, connection) = h2::client::handshake(tcp).await.expect("HTTP/2 handshake failed");
     tokio::spawn(connection);
-    let mut client = client.ready().await.expect("ready");
+    let mut client = client.ready().await.expect("the HTTP/2 connection failed");
     let request = http::Request::post(format!("http://{}{}", server.client_address(), ask::RANGE))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .body(())
-        .expect("a valid request");
-    let (response, mut body) = client.send_request(request, false).expect("sent");
+        .expect("invalid HTTP request");
+    let (response, mut body) = client.send_request(request, false).expect("failed to send the request");
     let message = ask::everything().encode_to_vec();
     let mut frame = vec![0];
-    frame.extend(u32::try_from(message.len()).expect("a short message").to_be_bytes());
+    frame.extend(u32::try_from(message.len()).expect("the length is out of range").to_be_bytes());
     frame.extend(message);
-    body.send_data(frame.into(), true).expect("sent");
-    let mut body = response.await.expect("an answer begins").into_body();
+    body.send_data(frame.into(), true).expect("failed to send the request");
+    let mut body = response.await.expect("expected response headers").into_body();
     server.signal(Signal::TERM);
     let mut taken = 0;
     while let Some(data) = body.data().await {
-        let data = data.expect("the answer is not cut off");
+        let data = data.expect("the response was truncated");
         taken += data.len();
-        body.flow_control().release_capacity(data.len()).expect("it was received");
+        body.flow_control().release_capacity(data.len()).expect("failed to release flow-control capacity");
         if taken % (1 << 20) < data.len() {
-            // Slow, and once it does something else.
+            // Pause briefly after each MiB, with one long pause.
             let pause = if taken >> 20 == 5 { 1500 } else { 20 };
             tokio::time::sleep(Duration::from_millis(pause)).await;
         }
     }
     assert!(taken > 20_000_000, "only {taken} bytes");
-    let trailers = body.trailers().await.expect("the answer is whole").expect("a status");
-    assert_eq!(trailers.get("grpc-status").expect("a status"), "0");
+    let trailers = body.trailers().await.expect("the response was truncated").expect("failed to get the status");
+    assert_eq!(trailers.get("grpc-status").expect("failed to get the status"), "0");
 }

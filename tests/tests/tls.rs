@@ -1,4 +1,4 @@
-//! TLS: who is let in and who is not, beside Go's etcd and its etcdctl; certificates are made here.
+//! Tests which TLS clients and peers are accepted, in comparison with Go etcd and Go etcdctl. The tests generate their own certificates.
 
 #[path = "tls/deployments.rs"]
 mod deployments;
@@ -28,7 +28,7 @@ use tools::{Said, ask, insist, our_etcdctl};
 
 const HERE: &[&str] = &["localhost", "127.0.0.1"];
 
-/// An authority, a server's certificate, a client's.
+/// A test CA with one server certificate and one client certificate.
 struct Pki {
     folder: TempDir,
     ca: Authority,
@@ -45,14 +45,14 @@ impl Pki {
         Pki { folder, ca, server, client }
     }
 
-    /// kubeadm's flags for clients.
+    /// Returns the server flags that kubeadm uses for mutual TLS on the client port.
     fn server_flags(&self) -> Vec<String> {
         let trust = format!("--trusted-ca-file={}", self.ca.file());
         let flags = self.server.flags("cert-file", "key-file").into_iter();
         flags.chain([trust, "--client-cert-auth=true".to_owned()]).collect()
     }
 
-    /// … and for peers.
+    /// Returns the server flags that kubeadm uses for mutual TLS on the peer port.
     fn peer_flags(&self, pair: &Pair) -> Vec<String> {
         let trust = format!("--peer-trusted-ca-file={}", self.ca.file());
         let flags = pair.flags("peer-cert-file", "peer-key-file").into_iter();
@@ -63,7 +63,7 @@ impl Pki {
         with(Launch::new(binary, &self.folder.join(data)).with_tls(true, false), flags)
     }
 
-    /// A client's flags.
+    /// Returns the etcdctl flags that trust this CA and present the certificate `pair`.
     fn shows(&self, pair: &Pair) -> Vec<String> {
         let [cert, key] = pair.flags("cert", "key");
         vec![format!("--cacert={}", self.ca.file()), cert, key]
@@ -74,7 +74,7 @@ fn with(launch: Launch, flags: &[String]) -> Launch {
     launch.with_flags(&flags.iter().map(String::as_str).collect::<Vec<_>>())
 }
 
-/// Runs a line of an etcdctl against these endpoints, with flags of TLS.
+/// Runs an etcdctl command against `endpoints` with the given TLS flags.
 fn ctl(program: &Path, folder: &Path, endpoints: &str, flags: &[String], line: &str) -> Said {
     let endpoints = format!("--endpoints={endpoints}");
     let line = line.split(' ').map(str::to_owned);
@@ -88,18 +88,17 @@ fn says(program: &Path, folder: &Path, endpoints: &str, flags: &[String], line: 
     said.out
 }
 
-/// What a tool says that is kept out at the door: it tries until its timeout, then tells why the last attempt failed.
-/// Where the machine stood still and no attempt came to its end, it is given more time.
+/// Runs etcdctl and asserts that it fails to connect. etcdctl retries until its timeout and then reports the last connection error. If a stalled machine let no attempt finish, this retries with a longer timeout.
 fn kept_out(program: &Path, folder: &Path, endpoints: &str, flags: &[String], line: &str) -> Said {
     let attempts = [1, 2, 4, 8, 16].map(|seconds| format!("--command-timeout={seconds}s {line}"));
     let mut said = attempts.iter().map(|line| ctl(program, folder, endpoints, flags, line));
     let told = said.find(|said| said.code != Some(1) || said.err.contains("latest balancer error: "));
-    let said = told.unwrap_or_else(|| panic!("{} {flags:?} {line}: no attempt came to its end", program.display()));
+    let said = told.unwrap_or_else(|| panic!("{} {flags:?} {line}: no connection attempt finished", program.display()));
     assert_eq!(said.code, Some(1), "{} {flags:?} {line}: {said:?}", program.display());
     said
 }
 
-/// Our programs, and Go's where they are.
+/// Returns oxetcd's binary for `name`, followed by Go's if it is available.
 fn programs(name: &str) -> Vec<PathBuf> {
     let ours = if name == "etcd" { our_etcd() } else { our_etcdctl() };
     let gos = Reference::find().map(|reference| reference.program("3.7", name));
@@ -141,7 +140,7 @@ fn certificates_let_in_and_keep_out_alike_with_gos_server_and_client() {
         let port = server.launch().client_port;
         for etcdctl in &programs("etcdctl") {
             for pair in &good {
-                // Without a scheme, too: certificates ask for TLS.
+                // Include an endpoint without a scheme, for which the certificate flags imply TLS.
                 for url in [server.client_url(), format!("127.0.0.1:{port}"), format!("https://localhost:{port}")] {
                     assert_eq!(says(etcdctl, folder, &url, &pki.shows(pair), "put a b"), "OK\n");
                 }
@@ -157,8 +156,8 @@ fn certificates_let_in_and_keep_out_alike_with_gos_server_and_client() {
             let mistrust = [vec![format!("--cacert={}", others.file())], pki.shows(&pki.client)[1..].to_vec()].concat();
             refused(&mistrust, "remote error: tls: ");
         }
-        let mut plain = TcpStream::connect(server.client_address()).expect("it listens");
-        plain.write_all(b"GET /version HTTP/1.1\r\n\r\n").expect("it is open");
+        let mut plain = TcpStream::connect(server.client_address()).expect("failed to connect");
+        plain.write_all(b"GET /version HTTP/1.1\r\n\r\n").expect("write failed");
         logs(&server, "rejected connection on client endpoint");
         logs(&server, "tls: first record does not look like a TLS handshake");
     }
@@ -190,7 +189,7 @@ fn tls_and_plain_text_share_a_port_and_a_socket_file() {
     let url = |scheme: &str, launch: &Launch| format!("{scheme}://127.0.0.1:{}", launch.client_port);
     let launch = pki.launch(&our_etcd(), "data", &pki.server_flags());
     let both = format!("--listen-client-urls={},{}", url("http", &launch), url("https", &launch));
-    // Peers in plain text with certificates are warned of, too.
+    // Peer certificates combined with a plaintext peer URL also cause warnings.
     let server = with(launch, &[vec![both], pki.peer_flags(&pki.server)].concat()).start();
     let folder = pki.folder.path();
     for etcdctl in &programs("etcdctl") {
@@ -267,7 +266,7 @@ fn a_common_name_is_a_user_where_certificates_are_demanded() {
     let server = pki.launch(&our_etcd(), "data", &pki.server_flags()).start();
     let (url, folder) = (server.client_url(), pki.folder.path());
     let root = pki.shows(&pki.client);
-    // Ours has no commands for users yet.
+    // Set up the users and roles with Go etcdctl.
     let etcdctl = reference.program("3.7", "etcdctl");
     for line in [
         "user add root:r",
@@ -285,7 +284,7 @@ fn a_common_name_is_a_user_where_certificates_are_demanded() {
         assert_eq!(says(etcdctl, folder, &url, &pki.shows(&alice), "get a"), "a\nb\n");
         let said = ctl(etcdctl, folder, &url, &pki.shows(&alice), "put a c");
         assert!(said.err.contains("etcdserver: permission denied"), "{said:?}");
-        // A password weighs more than a name.
+        // Password authentication takes precedence over the certificate's common name.
         assert_eq!(says(etcdctl, folder, &url, &pki.shows(&alice), "--user=root:r put a b"), "OK\n");
     }
 }
@@ -314,11 +313,11 @@ fn what_is_missing_or_does_not_fit_is_told_at_the_start() {
             "selfSignedCertValidity is invalid",
         ),
     ] {
-        let refusal = pki.launch(&our_etcd(), "data", &flags).try_start().expect_err("it must not start");
+        let refusal = pki.launch(&our_etcd(), "data", &flags).try_start().expect_err("the server should fail to start");
         assert!(refusal.code == Some(1) && refusal.log.contains(text), "{flags:?}: {refusal}");
     }
     let launch = Launch::new(&our_etcd(), &pki.folder.join("data")).with_tls(false, true);
-    let refusal = launch.try_start().expect_err("it must not start");
+    let refusal = launch.try_start().expect_err("the server should fail to start");
     let text = "KeyFile and CertFile are not presented";
     assert!(refusal.code == Some(1) && refusal.log.contains(text), "{refusal}");
 }
@@ -354,7 +353,7 @@ fn who_is_revoked_or_not_on_the_list_stays_out() {
     assert_eq!(says(&etcdctl, folder, &url, &pki.shows(&pki.client), "put a b"), "OK\n");
     kept_out(&etcdctl, folder, &url, &pki.shows(&other), "get a");
     logs(&server, &format!("transport: certificate serial {:04x} revoked", other.serial));
-    // The list changes while the member runs.
+    // Update the CRL while the member is running.
     pki.ca.revoke("clients", &[&pki.client]);
     assert_eq!(says(&etcdctl, folder, &url, &pki.shows(&other), "get a"), "a\nb\n");
     kept_out(&etcdctl, folder, &url, &pki.shows(&pki.client), "get a");
@@ -366,7 +365,7 @@ fn who_is_revoked_or_not_on_the_list_stays_out() {
     assert_eq!(says(&etcdctl, folder, &server.client_url(), &pki.shows(&named), "get a"), "a\nb\n");
     kept_out(&etcdctl, folder, &server.client_url(), &pki.shows(&pki.client), "get a");
     logs(&server, "client certificate authentication failed");
-    // As in Go, what no host can be called is compared as it stands.
+    // As in Go, an allowed name that is not a valid host name, such as a wildcard, is compared literally.
     server.stop();
     let hostname = "--client-cert-allowed-hostname=*.etcd.local".to_owned();
     let wild = pki.ca.issue(&Wish { purpose: Use::Client, ..Wish::both("wild", "x", &["*.etcd.local"]) });
@@ -378,14 +377,14 @@ fn who_is_revoked_or_not_on_the_list_stays_out() {
     }
 }
 
-/// Members with TLS between them, and plain text for the test's own client.
+/// Starts a cluster with TLS between peers and plaintext client ports.
 fn found(pki: &Pki, binaries: &[PathBuf], flags: impl Fn(usize) -> Vec<String>) -> Seats {
     Seats::found_placed(binaries, pki.folder.path(), |n, launch| with(launch.with_tls(false, true), &flags(n)))
 }
 
 fn block_on<T>(work: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("a runtime can be made").block_on(work)
+    runtime.expect("failed to build the tokio runtime").block_on(work)
 }
 
 #[test]
@@ -402,7 +401,7 @@ fn members_of_both_kinds_share_a_cluster_over_tls() {
         seats.agree().await;
         seats.start(leader);
         seats.agree().await;
-        // Everybody changes sides.
+        // Switch each member to the other implementation.
         for n in 0..3 {
             seats.stop(n);
             let other = if n == 0 { &ours } else { &go };
@@ -410,14 +409,14 @@ fn members_of_both_kinds_share_a_cluster_over_tls() {
             seats.start(n);
             seats.agree().await;
         }
-        // A joiner asks the others over TLS, too.
+        // A joining member also fetches the cluster information over TLS.
         let launch = Launch::new(&ours, &pki.folder.join("joiner")).with_tls(false, true);
         seats.join(0, with(launch, &pki.peer_flags(&pki.server))).await;
         seats.agree().await;
     });
 }
 
-/// Users, signed tokens and TLS on both sides, where members of both kinds serve.
+/// Tests users and JWTs in a mixed oxetcd and Go etcd cluster with both client and peer TLS.
 #[test]
 fn users_and_their_tokens_are_good_at_members_of_both_kinds_over_tls() {
     let Some(reference) = Reference::find() else { return };
@@ -445,7 +444,7 @@ fn users_and_their_tokens_are_good_at_members_of_both_kinds_over_tls() {
         let login = r#"{"name":"alice","password":"a"}"#;
         let reply = post_over_tls(&pki, &pki.client, seats.server(n), "/v3/auth/authenticate", login);
         let (_, token) = reply.split_once("\"token\":").unwrap_or_else(|| panic!("{reply}"));
-        token.split('"').nth(1).expect("it is a string").to_owned()
+        token.split('"').nth(1).expect("expected a JSON string").to_owned()
     };
     let signed = [0, 1].map(token_of);
     for etcdctl in &programs("etcdctl") {
@@ -497,7 +496,7 @@ fn w2_members_make_their_own_certificates() {
         let blind = vec!["--insecure-skip-tls-verify".to_owned()];
         assert_eq!(says(etcdctl, folder.path(), &seats.urls().join(","), &blind, "put mykey myvalue"), "OK\n");
         for n in 0..3 {
-            // A certificate that nobody signed can be trusted by itself.
+            // A self-signed certificate can be used as its own CA file.
             let made = seats.server(n).launch().data_dir.join("fixtures/client/cert.pem");
             let trust = vec![format!("--cacert={}", made.display())];
             assert_eq!(says(etcdctl, folder.path(), &seats.url(n), &trust, "get mykey"), "mykey\nmyvalue\n");
@@ -529,12 +528,12 @@ fn a_member_that_is_not_on_the_list_or_elsewhere_is_no_peer() {
             &[pki.peer_flags(&named), vec![rule]].concat(),
         )
         .start();
-        // A joiner's first question is for the list of members.
+        // A joining member first fetches the member list from the peer port.
         let launch = Launch::new(&our_etcd(), &pki.folder.join("other")).with_tls(false, true);
         let all = format!("--initial-cluster=default={},b={}", server.launch().peer_url(), launch.peer_url());
         let joins = ["--name=b".to_owned(), all, "--initial-cluster-state=existing".to_owned()];
         let refusal = with(launch, &[pki.peer_flags(pair), joins.into()].concat()).try_start();
-        let refusal = refusal.expect_err("it must not be let in");
+        let refusal = refusal.expect_err("the joining member should be rejected");
         assert!(refusal.log.contains("cannot fetch cluster info from peer urls"), "{refusal}");
         logs(&server, "rejected connection on peer endpoint");
         logs(&server, &text);
@@ -545,7 +544,7 @@ fn a_member_that_is_not_on_the_list_or_elsewhere_is_no_peer() {
     }
 }
 
-/// A watch that prints what it sees.
+/// A running `etcdctl watch` process and its output lines.
 struct Watching {
     child: Child,
     lines: std::sync::mpsc::Receiver<String>,
@@ -556,8 +555,8 @@ impl Watching {
         let endpoints = format!("--endpoints={url}");
         let mut command = Command::new(our_etcdctl());
         command.arg(endpoints).args(flags).args(["watch", key]).stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut child = command.spawn().expect("etcdctl was built");
-        let (out, (tell, lines)) = (child.stdout.take().expect("it is piped"), std::sync::mpsc::channel());
+        let mut child = command.spawn().expect("failed to run the command");
+        let (out, (tell, lines)) = (child.stdout.take().expect("stdio should be piped"), std::sync::mpsc::channel());
         std::thread::spawn(move || {
             for line in BufReader::new(out).lines().map_while(Result::ok) {
                 if tell.send(line).is_err() {
@@ -568,13 +567,13 @@ impl Watching {
         Watching { child, lines }
     }
 
-    /// The next value of the watched key.
+    /// Waits for the next put event and returns its value.
     fn value(&self) -> String {
         for want in ["PUT", ""] {
-            let line = self.lines.recv_timeout(PATIENCE).expect("an event");
+            let line = self.lines.recv_timeout(PATIENCE).expect("expected a watch event");
             assert!(line.starts_with(want), "{line}");
         }
-        self.lines.recv_timeout(PATIENCE).expect("a value")
+        self.lines.recv_timeout(PATIENCE).expect("expected a watch event")
     }
 }
 
@@ -591,37 +590,37 @@ fn a_new_authority_takes_over_without_a_restart_or_a_dropped_watch() {
     let server = pki.launch(&our_etcd(), "data", &pki.server_flags()).start();
     let (url, folder, etcdctl) = (server.client_url(), pki.folder.path(), our_etcdctl());
     let old = pki.shows(&pki.client);
-    // The old client keeps trusting the old authority.
+    // Copy the CA file so that the old client keeps trusting the old CA.
     let kept = pki.folder.join("kept.crt");
-    std::fs::copy(pki.ca.file(), &kept).expect("the test's own folder");
+    std::fs::copy(pki.ca.file(), &kept).expect("failed to copy the file");
     let old = [vec![format!("--cacert={}", kept.display())], old[1..].to_vec()].concat();
     let watch = Watching::start(&url, &old, "k");
     let end = Instant::now() + PATIENCE;
     let mut first = 0;
-    // Until the watch stands.
+    // Send puts until an event shows that the watch is established.
     while watch.lines.recv_timeout(Duration::from_millis(50)).is_err() {
-        assert!(Instant::now() < end, "no watch");
+        assert!(Instant::now() < end, "the watch received no event");
         first += 1;
         says(&etcdctl, folder, &url, &old, &format!("put k v{first}"));
     }
     says(&etcdctl, folder, &url, &old, "put k last");
-    while watch.lines.recv_timeout(PATIENCE).expect("events") != "last" {}
+    while watch.lines.recv_timeout(PATIENCE).expect("expected a watch event") != "last" {}
 
-    // A key that does not go with its certificate: all stays as it was.
-    let key = std::fs::read(&pki.server.key).expect("it was made");
-    std::fs::copy(&pki.client.key, &pki.server.key).expect("the test's own folder");
+    // If the new key does not match the certificate, the server keeps using the previous pair.
+    let key = std::fs::read(&pki.server.key).expect("failed to read the file");
+    std::fs::copy(&pki.client.key, &pki.server.key).expect("failed to copy the file");
     says(&etcdctl, folder, &url, &old, "put k a");
     assert_eq!(watch.value(), "a");
-    logs(&server, "TLS files have changed and do not go together");
-    std::fs::write(&pki.server.key, key).expect("the test's own folder");
+    logs(&server, "failed to reload TLS files");
+    std::fs::write(&pki.server.key, key).expect("failed to write the file");
 
-    // Another authority, and all that it signs.
+    // Replace the CA and reissue the client and server certificates.
     let new = Authority::new(folder, "etcd-ca");
     let client = new.issue(&Wish::client("client2", "root"));
     new.issue(&Wish::both("server", "etcd", HERE));
     assert_eq!(says(&etcdctl, folder, &url, &pki.shows(&client), "put k b"), "OK\n");
     assert_eq!(watch.value(), "b");
-    logs(&server, "TLS files have changed; new connections use the new ones");
+    logs(&server, "reloaded TLS files; new connections will use them");
     kept_out(&etcdctl, folder, &url, &old, "get k");
     says(&etcdctl, folder, &url, &pki.shows(&client), "put k c");
     assert_eq!(watch.value(), "c");
@@ -629,14 +628,14 @@ fn a_new_authority_takes_over_without_a_restart_or_a_dropped_watch() {
 
 const CLIENTS: usize = 4;
 
-/// What clients show; it changes while they work.
+/// The certificate flags that the clients currently use, which the test changes under load.
 struct Shown {
     flags: Vec<String>,
-    /// Calls of each that ended well since.
+    /// Number of successful calls per client since `flags` was last set.
     calls: [usize; CLIENTS],
 }
 
-/// Ends the load when it is dropped: also when somebody panics, whom the others would wait for.
+/// Sets the stop flag on drop, so that a panic in one thread does not leave the others waiting.
 struct Load<'a>(&'a AtomicBool);
 
 impl Drop for Load<'_> {
@@ -645,8 +644,7 @@ impl Drop for Load<'_> {
     }
 }
 
-/// As in docs/operations/runbooks.md, in three rounds, while clients come and go and others stay: first everybody believes
-/// both authorities, then everybody shows the new one's certificates, then nobody believes the old one.
+/// Rotates the CA as in docs/operations/runbooks.md, with both short-lived and long-lived clients. The three steps are: trust both CAs, switch to certificates from the new CA, and stop trusting the old CA.
 #[test]
 fn an_authority_changes_under_load_without_a_failed_call_or_a_dropped_watch() {
     const WATCHES: usize = 8;
@@ -655,9 +653,9 @@ fn an_authority_changes_under_load_without_a_failed_call_or_a_dropped_watch() {
     let new = Authority::new(folder, "new-ca");
     let believed = pki.folder.join("believed.crt");
     let believe = |files: &[String]| {
-        let all: Vec<String> = files.iter().map(|file| std::fs::read_to_string(file).expect("it was made")).collect();
-        std::fs::write(folder.join("next.crt"), all.concat()).expect("the test's own folder");
-        std::fs::rename(folder.join("next.crt"), &believed).expect("the test's own folder");
+        let all: Vec<String> = files.iter().map(|file| std::fs::read_to_string(file).expect("failed to read the file")).collect();
+        std::fs::write(folder.join("next.crt"), all.concat()).expect("failed to write the file");
+        std::fs::rename(folder.join("next.crt"), &believed).expect("rename failed");
     };
     believe(&[pki.ca.file()]);
     let metrics = format!("127.0.0.1:{}", oxetcd_tests::process::free_ports().0);
@@ -680,10 +678,10 @@ fn an_authority_changes_under_load_without_a_failed_call_or_a_dropped_watch() {
     let watches: Vec<Watching> = (0..WATCHES).map(|_| Watching::start(&url, &shows(&pki.client), "last")).collect();
     let end = Instant::now() + PATIENCE;
     while figure("etcd_debugging_mvcc_watcher_total") < WATCHES as f64 {
-        assert!(Instant::now() < end, "no watches\n{}", server.log());
+        assert!(Instant::now() < end, "the watches were not established\n{}", server.log());
     }
     let shown = Mutex::new(Shown { flags: shows(&pki.client), calls: [0; CLIENTS] });
-    let (lock, called) = (|| shown.lock().expect("nobody panics with it"), Condvar::new());
+    let (lock, called) = (|| shown.lock().expect("the mutex is poisoned"), Condvar::new());
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for n in 0..CLIENTS {
@@ -707,13 +705,13 @@ fn an_authority_changes_under_load_without_a_failed_call_or_a_dropped_watch() {
             });
         }
         let _load = Load(&is_over);
-        // Until everybody has called twice: the first of these calls may have begun before.
+        // Wait for two calls from each client, because the first may have started before the change.
         let settle = |flags: Vec<String>| {
             let mut now = lock();
             *now = Shown { flags, calls: [0; CLIENTS] };
             let is_early =
                 |now: &mut Shown| now.calls.iter().any(|calls| *calls < 2) && !is_over.load(Ordering::Relaxed);
-            let (now, waited) = called.wait_timeout_while(now, PATIENCE, is_early).expect("nobody panics with it");
+            let (now, waited) = called.wait_timeout_while(now, PATIENCE, is_early).expect("the mutex is poisoned");
             drop(now);
             assert!(!waited.timed_out() && !is_over.load(Ordering::Relaxed), "a client failed\n{}", server.log());
         };
@@ -728,18 +726,18 @@ fn an_authority_changes_under_load_without_a_failed_call_or_a_dropped_watch() {
     });
     assert_eq!(says(&etcdctl, folder, &url, &lock().flags, "put last one"), "OK\n");
     watches.iter().for_each(|watch| assert_eq!(watch.value(), "one"));
-    // None was dropped and made again, which etcdctl would not tell.
+    // Check the server's stream count, because etcdctl would silently re-create a dropped watch.
     let streams = "grpc_server_started_total{grpc_method=\"Watch\",grpc_service=\"etcdserverpb.Watch\",grpc_type=\"bidi_stream\"}";
     assert!((figure(streams) - WATCHES as f64).abs() < 0.5, "{}", figure(streams));
     kept_out(&etcdctl, folder, &url, &shows(&pki.client), "get last");
 }
 
-/// A thousand of them; more: `OXETCD_SILENT=10000`.
+/// Opens 1,000 connections that never start a TLS handshake. Set `OXETCD_SILENT=10000` for more.
 #[test]
 fn clients_that_connect_and_say_nothing_keep_nobody_waiting() {
     let pki = Pki::new("tls-silent");
     let launch = pki.launch(&our_etcd(), "data", &pki.server_flags());
-    // Others have an address without TLS, and the same threads.
+    // The measured client uses a plaintext listener that is served by the same threads.
     let others = format!("http://127.0.0.1:{}", oxetcd_tests::process::free_ports().0);
     let urls = format!("--listen-client-urls={},{others}", launch.client_url());
     let server = with(launch, &[urls]).start();
@@ -748,19 +746,18 @@ fn clients_that_connect_and_say_nothing_keep_nobody_waiting() {
     let silent: Vec<TcpStream> = block_on(async {
         let wire = Wire::connect(&others).await;
         let connect =
-            || (0..count("OXETCD_SILENT", 1000)).map(|_| TcpStream::connect(&address).expect("it listens")).collect();
+            || (0..count("OXETCD_SILENT", 1000)).map(|_| TcpStream::connect(&address).expect("failed to connect")).collect();
         pace::assert_kept(&wire, connect).await
     });
     for n in 0..5 {
         says(&etcdctl, folder, &url, &pki.shows(&pki.client), &format!("put k {n}"));
     }
-    // They are not waited for for ever: the oldest goes first.
-    logs(&server, "too many connections have not begun a handshake");
-    // Who says something that is no handshake is let go at once, whoever says nothing. (The log has no line for each: of many
-    // alike in a second it leaves out most.)
-    let mut plain = TcpStream::connect(&address).expect("it listens");
-    plain.set_read_timeout(Some(PATIENCE)).expect("a nonzero timeout is valid");
-    plain.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("it is open");
+    // The server limits pending handshakes by closing the oldest connection.
+    logs(&server, "too many connections have not started a TLS handshake");
+    // A connection that sends non-TLS data is closed immediately, despite the silent ones. Check the socket rather than the log, because repeated log lines are sampled.
+    let mut plain = TcpStream::connect(&address).expect("failed to connect");
+    plain.set_read_timeout(Some(PATIENCE)).expect("failed to set the read timeout");
+    plain.write_all(b"GET / HTTP/1.1\r\n\r\n").expect("write failed");
     let mut said = Vec::new();
     let ended = plain.read_to_end(&mut said);
     let is_over = ended.as_ref().map_or_else(|e| e.kind() == std::io::ErrorKind::ConnectionReset, |_| true);
@@ -770,37 +767,37 @@ fn clients_that_connect_and_say_nothing_keep_nobody_waiting() {
 
 type Version = &'static rustls::SupportedProtocolVersion;
 
-/// A connection over TLS whose hands are not shaken yet.
+/// Opens a TLS connection to the client port without performing the handshake yet.
 fn dial(pki: &Pki, pair: &Pair, server: &Server, versions: &[Version]) -> StreamOwned<ClientConnection, TcpStream> {
     dial_port(pki, pair, server.launch().client_port, versions)
 }
 
 fn dial_port(pki: &Pki, pair: &Pair, port: u16, versions: &[Version]) -> StreamOwned<ClientConnection, TcpStream> {
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(pki.ca.file()).expect("it was made")).expect("it is an authority");
-    let chain = vec![CertificateDer::from_pem_file(&pair.cert).expect("it was made")];
-    let key = PrivateKeyDer::from_pem_file(&pair.key).expect("it was made");
+    roots.add(CertificateDer::from_pem_file(pki.ca.file()).expect("failed to load the PEM file")).expect("invalid CA certificate");
+    let chain = vec![CertificateDer::from_pem_file(&pair.cert).expect("failed to load the PEM file")];
+    let key = PrivateKeyDer::from_pem_file(&pair.key).expect("failed to load the PEM file");
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let config = rustls::ClientConfig::builder_with_provider(provider).with_protocol_versions(versions);
-    let config = config.expect("there are versions").with_root_certificates(roots).with_client_auth_cert(chain, key);
-    let name = ServerName::try_from("127.0.0.1").expect("an address");
-    let config = Arc::new(config.expect("they go together"));
-    let connection = ClientConnection::new(config, name).expect("the settings are complete");
-    let socket = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
-    socket.set_read_timeout(Some(PATIENCE)).expect("a nonzero timeout is valid");
+    let config = config.expect("unsupported TLS versions").with_root_certificates(roots).with_client_auth_cert(chain, key);
+    let name = ServerName::try_from("127.0.0.1").expect("invalid IP address");
+    let config = Arc::new(config.expect("the key does not match the certificate"));
+    let connection = ClientConnection::new(config, name).expect("failed to create the TLS connection");
+    let socket = TcpStream::connect(("127.0.0.1", port)).expect("failed to connect");
+    socket.set_read_timeout(Some(PATIENCE)).expect("failed to set the read timeout");
     StreamOwned::new(connection, socket)
 }
 
-/// POSTs JSON over TLS; answers the whole reply.
+/// Sends a JSON POST request over TLS and returns the raw HTTP response.
 fn post_over_tls(pki: &Pki, pair: &Pair, server: &Server, path: &str, body: &str) -> String {
     let mut stream = dial(pki, pair, server, rustls::ALL_VERSIONS);
-    // Without `Accept`, by which Go's gateway tells its own calls.
+    // Omit the `Accept` header, which Go etcd uses to recognize calls from its gateway.
     let length = body.len();
     let head =
         format!("POST {path} HTTP/1.1\r\nHost: 127.0.0.1\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n");
-    stream.write_all((head + body).as_bytes()).expect("it is open");
+    stream.write_all((head + body).as_bytes()).expect("write failed");
     let mut reply = Vec::new();
-    // Some end TLS without saying so.
+    // Ignore read errors, because a server may close the connection without a TLS `close_notify`.
     let _ = stream.read_to_end(&mut reply);
     String::from_utf8_lossy(&reply).into_owned()
 }
@@ -833,16 +830,16 @@ fn the_gateway_works_where_the_servers_certificate_is_no_clients() {
             done("/v3/auth/user/grant", &format!(r#"{{"user":"{user}","role":"root"}}"#));
         }
         done("/v3/auth/enable", "{}");
-        // A client that shows no name and no token. Go takes it for the user that the gateway's certificate names.
+        // This client has neither a common name nor a token. Go etcd wrongly authenticates it as the user in the gateway's certificate.
         let reply = post("/v3/kv/range", r#"{"key":"YQ=="}"#);
         match n {
             0 => assert!(reply.contains("etcdserver: user name is empty"), "{reply}"),
             _ => assert!(reply.starts_with("HTTP/1.1 200 OK\r\n") && reply.contains("\"Yg==\""), "{reply}"),
         }
     }
-    // It is read, though nobody is shown it: what does not go together is told at the start.
+    // oxetcd never presents `--client-cert-file`, but still rejects a mismatched key at startup.
     let refusal =
-        pki.launch(&our_etcd(), "other", &flags(&server_only)).try_start().expect_err("they do not go together");
+        pki.launch(&our_etcd(), "other", &flags(&server_only)).try_start().expect_err("a mismatched key should prevent the start");
     assert!(refusal.log.contains("tls: private key does not match public key"), "{refusal}");
 }
 
@@ -859,13 +856,13 @@ fn members_show_one_another_their_clients_certificates() {
     });
     let put: Result<pb::PutResponse, _> =
         block_on(async { seats.wire(0).unary(oxetcd_tests::ask::PUT, &oxetcd_tests::ask::put("k", "v")).await });
-    put.expect("members talk to one another");
-    // Who shows the certificate of a server is no peer.
+    put.expect("replication over peer TLS failed");
+    // A peer that dials with a server-only certificate is rejected.
     let launch = Launch::new(&our_etcd(), &pki.folder.join("other")).with_tls(false, true);
     let all = format!("--initial-cluster=m0={},b={}", seats.server(0).launch().peer_url(), launch.peer_url());
     let joins = ["--name=b".to_owned(), all, "--initial-cluster-state=existing".to_owned()];
     let refusal = with(launch, &[pki.peer_flags(&server_only), joins.into()].concat()).try_start();
-    let refusal = refusal.expect_err("it must not be let in");
+    let refusal = refusal.expect_err("the joining member should be rejected");
     assert!(refusal.log.contains("cannot fetch cluster info from peer urls"), "{refusal}");
     logs(seats.server(0), "x509: certificate specifies an incompatible key usage");
 }
@@ -885,15 +882,15 @@ fn metrics_tell_when_certificates_end_and_whether_new_ones_are_of_use() {
             assert!(days.is_some_and(|days| (363.0..=365.0).contains(&days)), "{side} {file}: {days:?}\n{}", page());
         }
     }
-    // Metrics in plain text are as they should be.
+    // A plaintext metrics listener must not cause a scheme warning.
     assert!(!server.log().contains("scheme is"), "{}", server.log());
     let stale = || figure("oxetcd_tls_files_stale{side=\"client\"}");
     let reloads = |well| figure(&format!("oxetcd_tls_reloads_total{{side=\"client\",success=\"{well}\"}}"));
     assert_eq!((stale(), reloads(true), reloads(false)), (Some(0.0), Some(0.0), Some(0.0)));
-    let key = std::fs::read(&pki.server.key).expect("it was made");
-    std::fs::copy(&pki.client.key, &pki.server.key).expect("the test's own folder");
+    let key = std::fs::read(&pki.server.key).expect("failed to read the file");
+    std::fs::copy(&pki.client.key, &pki.server.key).expect("failed to copy the file");
     assert_eq!((stale(), reloads(true)), (Some(1.0), Some(0.0)));
-    std::fs::write(&pki.server.key, key).expect("the test's own folder");
+    std::fs::write(&pki.server.key, key).expect("failed to write the file");
     assert_eq!((stale(), reloads(true)), (Some(0.0), Some(1.0)));
     assert!(reloads(false) >= Some(1.0));
     drop(server);

@@ -1,5 +1,4 @@
-//! Of N members (N − 1) / 2 may be down: the others serve. With one more down writes and linearizable reads are refused as
-//! etcd refuses them, serializable reads work, and when it is back everything does.
+//! Checks that a cluster of N members tolerates (N - 1) / 2 failures. With one more failure, writes and linearizable reads return Go etcd's errors while serializable reads still work. The cluster recovers when a member returns.
 
 use api::pb::{etcdserverpb as pb, grpc_health_v1 as health};
 use health::health_check_response::ServingStatus;
@@ -14,10 +13,10 @@ use std::path::Path;
 use std::time::Instant;
 use tonic::{Code, Status};
 
-/// Half of what members do by default, so that the test need not wait as long for what must fail.
+/// Half the default timeouts, so that requests without a quorum fail sooner.
 const FLAGS: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
 
-/// What etcd says where there is no quorum, however it comes to know.
+/// The errors that etcd may return when there is no quorum.
 const REFUSALS: [&str; 4] = [
     "etcdserver: no leader",
     "etcdserver: request timed out",
@@ -31,7 +30,7 @@ async fn reads(wire: &Wire, serializable: bool) -> Result<i64, Status> {
     found.map(|found| found.count)
 }
 
-/// All refusals of puts and of linearizable reads, asked everywhere at once.
+/// Sends a put and a linearizable read to all running members concurrently. Asserts that they fail and returns the distinct errors.
 async fn refusals(seats: &Seats) -> BTreeSet<String> {
     let all = async |n: usize| {
         [seats.put(n, "never").await.err(), reads(&Wire::lazy(&seats.url(n), PATIENCE), false).await.err()]
@@ -51,7 +50,7 @@ async fn refusals(seats: &Seats) -> BTreeSet<String> {
     said
 }
 
-/// Waits for all of them at once.
+/// Runs futures concurrently and returns their outputs in order.
 async fn together<T>(all: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
     let mut waiting: Vec<_> = all.map(|one| (Box::pin(one), None)).collect();
     std::future::poll_fn(|context| {
@@ -72,7 +71,7 @@ async fn together<T>(all: impl Iterator<Item = impl Future<Output = T>>) -> Vec<
     waiting.into_iter().filter_map(|(_, done)| done).collect()
 }
 
-/// Kills a member: the leader first, then any.
+/// Kills the leader if `n` is 0, and an arbitrary running member otherwise.
 async fn one_down(seats: &mut Seats, n: usize) {
     let victim = if n == 0 { seats.leader().await } else { seats.running()[n % seats.running().len()] };
     seats.kill(victim);
@@ -89,22 +88,22 @@ async fn tolerates(binary: &Path, count: usize) {
     }
     for n in seats.running() {
         seats.put_soon(n, "while").await;
-        assert_eq!(reads(&seats.steady(n), false).await.expect("a quorum is there"), 1);
+        assert_eq!(reads(&seats.steady(n), false).await.expect("range request failed"), 1);
     }
     one_down(&mut seats, tolerated).await;
     for n in seats.running() {
-        assert_eq!(reads(&seats.wire(n), true).await.expect("a serializable read needs nobody"), 1);
+        assert_eq!(reads(&seats.wire(n), true).await.expect("a serializable read should work without a quorum"), 1);
     }
     let said = refusals(&seats).await;
     let down: Vec<usize> = (0..count).filter(|n| !seats.running().contains(n)).collect();
-    // One of them makes the quorum; where that one was all there was, it is alone.
+    // Restarting one member restores the quorum, also in a single-member cluster.
     seats.start_these(&down[..1]);
     for n in seats.running() {
         seats.put_soon(n, "after").await;
     }
     seats.start_these(&down[1..]);
     seats.agree().await;
-    println!("{count} members, {tolerated} may be down; then {said:?}; {:.1?}", began.elapsed());
+    println!("{count} members tolerate {tolerated} failures; errors without a quorum: {said:?}; took {:.1?}", began.elapsed());
 }
 
 #[tokio::test]
@@ -133,7 +132,7 @@ async fn w1_seven_members_tolerate_three() {
     tolerates(&our_etcd(), 7).await;
 }
 
-/// So do Go's, by the same list of words.
+/// Runs the same check on Go etcd to validate the list of expected errors.
 #[tokio::test]
 async fn three_members_of_gos_do_the_same() {
     let Some(reference) = Reference::find() else { return };
@@ -142,8 +141,7 @@ async fn three_members_of_gos_do_the_same() {
 
 const HEALTH: &str = "/grpc.health.v1.Health/Check";
 
-/// Who requires a leader (`hasleader`) is told that there is none, on streams that are open, too; others are served what needs
-/// none. So it is with Go's.
+/// As in Go etcd, calls and open streams with `hasleader` metadata fail when there is no leader. Other calls that need no leader are still served.
 #[tokio::test]
 async fn who_requires_a_leader_is_told_that_there_is_none() {
     requires_a_leader(&our_etcd()).await;
@@ -161,30 +159,30 @@ async fn requires_a_leader(program: &Path) {
     let create = pb::watch_request::RequestUnion::CreateRequest(ask::watch("after", ""));
     let create = pb::WatchRequest { request_union: Some(create) }.encode_to_vec();
     let mut does_not = wire.stream(ask::WATCH, create.clone().into(), &[]);
-    let created: Option<pb::WatchResponse> = does_not.next().await.expect("it needs no leader");
-    assert!(created.expect("an answer").created);
-    // A machine that stands still may cost them the leader for a moment.
+    let created: Option<pb::WatchResponse> = does_not.next().await.expect("failed to create the watch");
+    assert!(created.expect("expected a response").created);
+    // Retry, because a machine stall can briefly leave the cluster without a leader.
     let mut requires = loop {
         let mut stream = wire.stream(ask::WATCH, create.clone().into(), REQUIRED);
         match stream.next::<pb::WatchResponse>().await {
-            Ok(created) => break created.filter(|created| created.created).map(|_| stream).expect("an answer"),
+            Ok(created) => break created.filter(|created| created.created).map(|_| stream).expect("expected a response"),
             Err(error) => assert_eq!(error.message(), "etcdserver: no leader"),
         }
     };
     seats.kill(1);
-    let ended = requires.next::<pb::WatchResponse>().await.expect_err("there is no leader");
+    let ended = requires.next::<pb::WatchResponse>().await.expect_err("the call should fail without a leader");
     assert_eq!((ended.code(), ended.message()), (Code::Unavailable, "etcdserver: no leader"));
-    // A read that needs no leader, by somebody who wants one all the same.
+    // Even a serializable read fails if the client sets `hasleader`.
     let read = pb::RangeRequest { serializable: true, ..ask::get("before") }.encode_to_vec();
-    let refused = wire.bytes(ask::RANGE, read.into(), REQUIRED).await.expect_err("there is no leader");
+    let refused = wire.bytes(ask::RANGE, read.into(), REQUIRED).await.expect_err("the call should fail without a leader");
     assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: no leader"));
-    assert_eq!(reads(&wire, true).await.expect("it needs none"), 1);
+    assert_eq!(reads(&wire, true).await.expect("a serializable read should work without a quorum"), 1);
     // A gRPC liveness probe must not restart a member because its peers are down.
     let health: health::HealthCheckResponse =
-        wire.unary(HEALTH, &health::HealthCheckRequest::default()).await.expect("a health check");
+        wire.unary(HEALTH, &health::HealthCheckRequest::default()).await.expect("health check failed");
     assert_eq!(health.status(), ServingStatus::Serving);
     seats.start(1);
     seats.put_soon(0, "after").await;
-    let event: Option<pb::WatchResponse> = does_not.next().await.expect("its stream is open");
-    assert!(!event.expect("an answer").events.is_empty());
+    let event: Option<pb::WatchResponse> = does_not.next().await.expect("the stream failed");
+    assert!(!event.expect("expected a response").events.is_empty());
 }

@@ -1,5 +1,4 @@
-//! docs/operations/mistakes.md shows terminals: each line is run here, in the situation of its chapter, and prints what stands
-//! there, but for addresses, dates, ids, sizes and durations. `OXETCD_REWRITE=1` writes what is printed into the paper.
+//! Replays the terminal transcripts in docs/operations/mistakes.md and compares the output, ignoring addresses, dates, IDs, sizes and durations. Set `OXETCD_REWRITE=1` to write the actual output into the document.
 
 mod tools;
 
@@ -13,17 +12,17 @@ use std::path::Path;
 use tools::{ask, our_etcdctl, plain, until, words};
 
 const PAPER: &str = "docs/operations/mistakes.md";
-/// The addresses that the paper has, in order.
+/// The server addresses that appear in the document, in order.
 const SHOWN: [&str; 3] = ["127.0.0.1:2379", "127.0.0.1:22379", "127.0.0.1:32379"];
-/// How often a line is run that printed something else: the machine may have stood still meanwhile.
+/// Number of retries for a command whose output differs, which a stalled machine can cause.
 const ATTEMPTS: usize = 20;
 
-/// What a chapter needs, and what its stage directions do.
+/// The servers and certificates that one section's transcript runs against.
 struct Stage {
     folder: TempDir,
     servers: Vec<Server>,
     seats: Option<Seats>,
-    /// `host:port` for each of [`SHOWN`].
+    /// The actual `host:port` for each entry of `DOC_ADDRESSES`.
     addresses: Vec<String>,
     ca: Authority,
 }
@@ -32,7 +31,7 @@ impl Stage {
     fn empty() -> Stage {
         let folder = TempDir::for_cluster("transcripts");
         let ca = Authority::new(folder.path(), "ca");
-        // What the system trusts, in these tests.
+        // This CA stands in for the system trust store.
         Authority::new(folder.path(), "system");
         Stage { folder, servers: Vec::new(), seats: None, addresses: Vec::new(), ca }
     }
@@ -59,12 +58,12 @@ impl Stage {
                 stage.serve(None, &["--quota-backend-bytes=500000"]);
                 stage.fill();
             }
-            other => panic!("the chapter {other} has no stage"),
+            other => panic!("no fixture is defined for section {other}"),
         }
         stage
     }
 
-    /// One more server; with these names in its certificate, TLS.
+    /// Starts another server. If `names` is given, it uses TLS with a certificate for those names.
     fn serve(&mut self, names: Option<&[&str]>, flags: &[&str]) {
         let n = self.servers.len();
         let mut launch = Launch::new(&our_etcd(), &self.folder.join(&format!("data{n}"))).with_flags(flags);
@@ -79,7 +78,7 @@ impl Stage {
 
     fn lose_quorum(&mut self) {
         let folder = self.folder.join("cluster");
-        std::fs::create_dir(&folder).expect("the test's own folder");
+        std::fs::create_dir(&folder).expect("failed to create the directory");
         let mut seats = Seats::found(&[our_etcd(), our_etcd(), our_etcd()], &folder, &[]);
         self.addresses = (0..3).map(|n| seats.server(n).client_address()).collect();
         seats.kill(1);
@@ -97,29 +96,29 @@ impl Stage {
         });
     }
 
-    /// What a line that begins with `#` says.
+    /// Performs the operator action described by a transcript line that starts with `#`.
     fn act(&mut self, direction: &str) {
         match direction {
             "# cp new/server.crt new/server.key /etc/etcd/" => {
                 self.ca.issue(&Wish::both("server0", "etcd", &["127.0.0.1"]));
             }
             "# systemctl start etcd        (on the machine of one of the others)" => {
-                self.seats.as_mut().expect("members").start(1);
+                self.seats.as_mut().expect("stdio should be piped").start(1);
             }
-            other => panic!("nobody knows how to: {other}"),
+            other => panic!("unknown operator action: {other}"),
         }
     }
 
-    /// Types a line of the paper in a shell; what both outputs hold, with the paper's addresses.
+    /// Runs a transcript command in a shell. Returns its stdout and stderr, with addresses replaced by the documented ones.
     fn run(&self, line: &str) -> String {
-        assert!(line.starts_with("$ etcdctl "), "no line of etcdctl: {line}");
+        assert!(line.starts_with("$ etcdctl "), "not an etcdctl command: {line}");
         let mut typed = line[2..].to_owned();
         for (address, shown) in self.hosts() {
             typed = typed.replace(&shown, &address);
         }
         let etcdctl = our_etcdctl();
-        let tools = etcdctl.parent().expect("it has a folder").display();
-        let path = format!("{tools}:{}", std::env::var("PATH").expect("tests have one"));
+        let tools = etcdctl.parent().expect("the path has no parent").display();
+        let path = format!("{tools}:{}", std::env::var("PATH").expect("PATH is not set"));
         let variables = [("SSL_CERT_FILE", "system.crt"), ("PATH", path.as_str())];
         let said = ask(Path::new("bash"), self.folder.path(), &variables, &["-c".to_owned(), typed], b"");
         let mut out = said.out + &said.err;
@@ -129,7 +128,7 @@ impl Stage {
         out
     }
 
-    /// What differs between this run and the paper: the addresses, by number and by name.
+    /// Returns pairs of actual and documented addresses, in both IP and `localhost` form.
     fn hosts(&self) -> Vec<(String, String)> {
         let both = |(address, shown): (&String, &str)| {
             let named = |address: &str| address.replace("127.0.0.1", "localhost");
@@ -139,7 +138,7 @@ impl Stage {
     }
 }
 
-/// Without what differs from run to run.
+/// Masks the parts of the output that vary between runs.
 fn settled(text: &str) -> String {
     let mut out = String::new();
     for line in plain_but_hints(text).lines() {
@@ -149,12 +148,12 @@ fn settled(text: &str) -> String {
     out
 }
 
-/// [`plain`] takes hints out; here they are what it is about.
+/// Like `mask_output`, but keeps the hints, which are what this test checks.
 fn plain_but_hints(text: &str) -> String {
     plain(&text.replace("hint: ", "hint> "), &[])
 }
 
-/// Dates, sizes, numbers.
+/// Replaces a date or number with a placeholder.
 fn settled_word(word: &str) -> String {
     let is_date = word.len() > 10 && word.starts_with("20") && word.contains('T') && word.contains('-');
     let bare = word.trim_end_matches([';', ',', '.', ')']);
@@ -165,7 +164,7 @@ fn settled_word(word: &str) -> String {
     }
 }
 
-/// The lines of a terminal: typed ones (`$`), directions (`#`), and what was printed behind each.
+/// Splits a transcript into commands (`$`) and operator actions (`#`), each with the output that follows it.
 fn exchanges(block: &str) -> Vec<(String, String)> {
     let mut all: Vec<(String, String)> = Vec::new();
     for line in block.lines() {
@@ -178,7 +177,7 @@ fn exchanges(block: &str) -> Vec<(String, String)> {
     all
 }
 
-/// Plays a chapter's terminal; answers it as it is now.
+/// Replays a transcript and returns it with any changed output updated.
 fn play(stage: &mut Stage, block: &str) -> String {
     let mut now = String::new();
     for (line, shown) in exchanges(block) {
@@ -203,7 +202,7 @@ fn play(stage: &mut Stage, block: &str) -> String {
     now
 }
 
-/// How often a line may be run again: what it did is done, and is not what the paper is written from.
+/// Returns how often a command may be retried. Compactions are not repeatable, and rewrite mode must record the first run's output.
 fn attempts(line: &str) -> usize {
     let once = line.contains(" compaction ") || std::env::var_os("OXETCD_REWRITE").is_some();
     if once { 0 } else { ATTEMPTS }
@@ -215,7 +214,7 @@ fn the_papers_terminals_show_what_is_printed() {
         let paper = read_source(PAPER);
         let mut now = paper.clone();
         let chapters: Vec<&str> = paper.split("\n## ").skip(1).collect();
-        assert_eq!(chapters.len(), 7, "the seven mistakes");
+        assert_eq!(chapters.len(), 7, "unexpected number of sections");
         std::thread::scope(|scope| {
             let plays: Vec<_> = chapters.iter().map(|chapter| scope.spawn(|| play_chapter(chapter))).collect();
             for play in plays {
@@ -224,7 +223,7 @@ fn the_papers_terminals_show_what_is_printed() {
             }
         });
         if std::env::var_os("OXETCD_REWRITE").is_some() {
-            std::fs::write(source(PAPER), now).expect("the paper can be written");
+            std::fs::write(source(PAPER), now).expect("failed to write the file");
         }
     });
 }
@@ -232,7 +231,7 @@ fn the_papers_terminals_show_what_is_printed() {
 fn play_chapter(chapter: &str) -> (String, String) {
     let name = chapter.lines().next().unwrap_or_default();
     let block = chapter.split_once("```console\n").and_then(|(_, rest)| rest.split_once("```"));
-    let (block, _) = block.unwrap_or_else(|| panic!("{name} has no terminal"));
+    let (block, _) = block.unwrap_or_else(|| panic!("section {name} has no transcript"));
     let mut stage = Stage::set(name);
     (block.to_owned(), play(&mut stage, block))
 }

@@ -1,4 +1,4 @@
-//! `ETCD_VERIFY`: invariants that are checked at the start and at the end when it is set, in the server and in etcdutl.
+//! Tests `ETCD_VERIFY`, which makes the server and etcdutl check data invariants at startup and shutdown.
 
 mod tools;
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 use tonic::Status;
 use tools::{ask as say, our_etcdutl, words};
 
-const PASSED: [&str; 2] = ["successful at the start", "successful at the end"];
+const PASSED: [&str; 2] = ["successful at startup", "successful at shutdown"];
 const UNKNOWN: &str = "unrecognized environment variable";
 
 fn launch(data: &Path, verify: Option<&str>) -> Launch {
@@ -23,13 +23,13 @@ fn launch(data: &Path, verify: Option<&str>) -> Launch {
     launch
 }
 
-/// One key, three times; the member stops.
+/// Starts a member, writes one key three times, stops the member and returns its log.
 async fn three_versions(data: &Path, verify: Option<&str>) -> String {
     let server = launch(data, verify).start();
     let wire = Wire::connect(&server.client_url()).await;
     for value in ["1", "2", "3"] {
         let done: Result<pb::PutResponse, Status> = wire.unary(ask::PUT, &ask::put("verifiedkey", value)).await;
-        done.expect("a put");
+        done.expect("put failed");
     }
     server.signal(Signal::TERM);
     if verify.is_some() {
@@ -40,9 +40,9 @@ async fn three_versions(data: &Path, verify: Option<&str>) -> String {
     log
 }
 
-/// Makes the key's third version its ninth, in every page that has it.
+/// Corrupts the backend by changing the key's version from 3 to 9 in every page that contains it.
 fn forge(db: &Path) {
-    let mut bytes = std::fs::read(db).expect("a page store");
+    let mut bytes = std::fs::read(db).expect("failed to read the file");
     let key = b"\x0a\x0bverifiedkey\x10\x02\x18\x04\x20\x03";
     let places: Vec<usize> =
         bytes.windows(key.len()).enumerate().filter(|(_, w)| *w == key).map(|(at, _)| at).collect();
@@ -50,7 +50,7 @@ fn forge(db: &Path) {
     for at in places {
         bytes[at + key.len() - 1] = 9;
     }
-    std::fs::write(db, bytes).expect("a page store");
+    std::fs::write(db, bytes).expect("failed to write the file");
 }
 
 #[tokio::test]
@@ -62,13 +62,13 @@ async fn what_is_broken_is_found_when_it_is_asked_for_and_only_then() {
     let told = three_versions(&data, Some("all")).await;
     assert!(PASSED.iter().all(|text| told.contains(text)) && !told.contains(UNKNOWN), "{told}");
     forge(&data.join("member/snap/db"));
-    // It starts, as it would have without the check.
+    // Without `ETCD_VERIFY`, the corruption goes unnoticed and the server starts.
     drop(launch(&data, None).start());
     let server = launch(&data, Some("no")).start();
     assert!(server.log().contains(UNKNOWN), "{}", server.log());
     drop(server);
     for value in ["all", "assert"] {
-        let refused = launch(&data, Some(value)).try_start().expect_err("a broken invariant");
+        let refused = launch(&data, Some(value)).try_start().expect_err("verification should prevent the start");
         let clear = ["verification failed", "verifiedkey", "has version 9", "restore a backup"];
         assert!(clear.iter().all(|text| refused.log.contains(text)), "{value}: {refused}");
     }

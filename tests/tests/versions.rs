@@ -1,5 +1,4 @@
-//! Directories of other versions: from Go etcd 3.5 and 3.6 to ours, back to 3.7 at any time, to 3.6 by etcd's own
-//! downgrade. Needs `OXETCD_REFERENCE`.
+//! Tests data directory compatibility across versions: upgrading from Go etcd 3.5 and 3.6, switching to Go etcd 3.7, and downgrading to 3.6 with the standard procedure. Requires `OXETCD_REFERENCE`.
 
 use api::pb::etcdserverpb as pb;
 use oxetcd_tests::cluster::{Cluster, Seats, plan};
@@ -22,7 +21,7 @@ async fn write(history: &mut History, server: &Server) {
 
 async fn status(server: &Server) -> pb::StatusResponse {
     let wire = Wire::connect(&server.client_url()).await;
-    wire.unary(ask::STATUS, &pb::StatusRequest {}).await.expect("a status")
+    wire.unary(ask::STATUS, &pb::StatusRequest {}).await.expect("failed to get the status")
 }
 
 /// Waits until the server's storage version is `version`: it follows the cluster version within seconds.
@@ -41,7 +40,7 @@ async fn from_older_versions_to_ours_and_on_to_go() {
     let Some(reference) = Reference::find() else { return };
     for version in ["3.5", "3.6"] {
         if !reference.has(version) {
-            oxetcd_tests::skipped!("the reference has no {version}");
+            oxetcd_tests::skipped!("OXETCD_REFERENCE has no Go etcd {version}");
             continue;
         }
         let folder = TempDir::new("older");
@@ -56,7 +55,7 @@ async fn from_older_versions_to_ours_and_on_to_go() {
 
         let server = launch.clone().with_binary(&our_etcd()).start();
         history.verify(&server).await;
-        assert_eq!(status(&server).await.header.map(|h| (h.cluster_id, h.member_id)), ids, "the same member");
+        assert_eq!(status(&server).await.header.map(|h| (h.cluster_id, h.member_id)), ids, "the cluster or member ID changed");
         until_storage_is(&server, "3.7.0").await;
         write(&mut history, &server).await;
         history.verify(&server).await;
@@ -71,12 +70,12 @@ async fn from_older_versions_to_ours_and_on_to_go() {
     }
 }
 
-/// Go 3.7 ends with a panic when a leader sends it what members of 3.5 wrote into the log.
+/// Go etcd 3.7 panics on raft log entries written by 3.5 members, so an oxetcd leader must not send them to it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_of_go_3_7_joins_what_began_with_3_5() {
     let Some(reference) = Reference::find() else { return };
     if !reference.has("3.5") {
-        oxetcd_tests::skipped!("the reference has no 3.5");
+        oxetcd_tests::skipped!("OXETCD_REFERENCE has no Go etcd 3.5");
         return;
     }
     let folder = TempDir::new("joins-older");
@@ -105,14 +104,14 @@ async fn down_to_3_6_by_etcds_own_procedure() {
     until_storage_is(&server, "3.7.0").await;
     server.stop();
 
-    // Without the procedure 3.6 refuses our directory, as it refuses Go's of 3.7.
+    // Without a downgrade, Go etcd 3.6 rejects the data directory, as it does one written by Go etcd 3.7.
     let older = launch.clone().with_binary(&reference.program("3.6", "etcd"));
-    assert!(older.try_start().is_err(), "3.6 starts on a directory of 3.7");
+    assert!(older.try_start().is_err(), "Go etcd 3.6 unexpectedly started on a 3.7 data directory");
 
     let server = launch.start();
     let wire = Wire::connect(&server.client_url()).await;
     let enable = pb::DowngradeRequest { action: 1, version: "3.6".into() };
-    let enabled: pb::DowngradeResponse = wire.unary(ask::DOWNGRADE, &enable).await.expect("enabled");
+    let enabled: pb::DowngradeResponse = wire.unary(ask::DOWNGRADE, &enable).await.expect("failed to enable the downgrade");
     assert_eq!(enabled.version, "3.7");
     until_storage_is(&server, "3.6.0").await;
     write(&mut history, &server).await;
@@ -142,12 +141,12 @@ fn v2(server: &Server, method: &str, path: &str, body: &str) -> String {
 
 /// Returns the name, size and checksum of every file of a member.
 fn files(data: &Path) -> BTreeMap<PathBuf, (usize, u32)> {
-    let entries = ["member/snap", "member/wal"].map(|dir| std::fs::read_dir(data.join(dir)).expect("a member's files"));
+    let entries = ["member/snap", "member/wal"].map(|dir| std::fs::read_dir(data.join(dir)).expect("failed to list the directory"));
     let describe = |path: PathBuf| {
-        let bytes = std::fs::read(&path).expect("a readable file");
+        let bytes = std::fs::read(&path).expect("failed to read the file");
         (path, (bytes.len(), crc32c::crc32c(&bytes)))
     };
-    entries.into_iter().flatten().map(|entry| describe(entry.expect("a directory entry").path())).collect()
+    entries.into_iter().flatten().map(|entry| describe(entry.expect("failed to read a directory entry").path())).collect()
 }
 
 #[test]
@@ -170,7 +169,7 @@ fn v2_data_prevents_the_start_until_it_is_deleted_or_dropped() {
 
         let before = files(&data);
         let ours = Launch { flags: Vec::new(), ..old.clone().with_binary(&our_etcd()) };
-        let refusal = ours.try_start().expect_err("v2 data would be lost");
+        let refusal = ours.try_start().expect_err("v2 data should prevent the start");
         assert!(refusal.log.contains("holds 5 v2 keys, 1 v2 role.") && refusal.log.contains(DROP_V2), "{refusal}");
         let etcdutl = built(&["etcdutl"]).join("etcdutl");
         let check = || run(Command::new(&etcdutl).args(["check", "v2store", "--data-dir"]).arg(&data));
@@ -178,9 +177,9 @@ fn v2_data_prevents_the_start_until_it_is_deleted_or_dropped() {
         assert_eq!((refusal.code, files(&data)), (Some(1), before));
 
         if snapshot_count == 4 {
-            ours.clone().with_flags(&[DROP_V2]).try_start().expect("the flag allows it").stop();
+            ours.clone().with_flags(&[DROP_V2]).try_start().expect("the server failed to start").stop();
         } else {
-            let server = old.try_start().expect("3.5 still takes its directory");
+            let server = old.try_start().expect("the server failed to start");
             for path in
                 ["keys/a", "keys/dir?recursive=true", "keys/_hidden", "keys/queue?recursive=true", "auth/roles/reader"]
             {
@@ -188,7 +187,7 @@ fn v2_data_prevents_the_start_until_it_is_deleted_or_dropped() {
             }
             server.stop();
             assert!(check().status.success(), "{:?}", check());
-            ours.try_start().expect("no v2 data is left");
+            ours.try_start().expect("the server failed to start");
         }
     }
 }
@@ -198,7 +197,7 @@ fn a_snapshot_with_v2_data_is_refused_unless_it_is_to_be_dropped() {
     let Some(go) = go_etcd("3.5") else { return };
     let folder = TempDir::new("v2-snapshot");
     let mut launches = plan(&go, folder.path(), 3);
-    let late = launches.pop().expect("there are three").with_binary(&our_etcd());
+    let late = launches.pop().expect("the collection should not be empty").with_binary(&our_etcd());
     let flags = ["--enable-v2", "--snapshot-count=4", "--experimental-snapshot-catchup-entries=1"];
     let launches: Vec<Launch> = launches.into_iter().map(|launch| launch.with_flags(&flags)).collect();
     let cluster = Cluster::start(&launches).expect("two of three are a quorum");
@@ -208,6 +207,6 @@ fn a_snapshot_with_v2_data_is_refused_unless_it_is_to_be_dropped() {
     let refusing = oxetcd_tests::program::Program::start("etcd", late.command());
     refusing.complains("refusing a snapshot from the leader because it holds v2 data");
     drop(refusing);
-    let server = late.with_flags(&[DROP_V2]).try_start().expect("the flag allows it");
+    let server = late.with_flags(&[DROP_V2]).try_start().expect("the server failed to start");
     assert!(server.wait_for_log("discarding v2 data", Duration::from_secs(120)), "{}", server.log());
 }

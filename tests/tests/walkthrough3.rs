@@ -1,5 +1,4 @@
-//! Walkthrough W3, to the letter, without the container and with our binaries alone: a member, data, a watch, a lease,
-//! revisions, a snapshot, the loss of everything, the restore in its old spelling, the member again, compaction.
+//! Follows the single-member backup and restore tutorial without its container. Covers puts, a watch, a lease, old revisions, a database snapshot, data loss, the legacy `etcdctl snapshot restore`, and auto-compaction.
 
 mod tools;
 
@@ -12,14 +11,14 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tools::our_etcdctl;
 
-/// For a compaction that is due after a second.
+/// Maximum time to wait for the auto-compaction, which is due after one second.
 const PATIENCE: Duration = Duration::from_secs(60);
 const KUBERNETES: &str = "/registry/services/specs/default/kubernetes";
 const FIRST_VALUE: &str = "etcdctl --endpoints=http://IP:2379 get foo1 --rev=2 --print-value-only";
 const DOCUMENT: &str = "{\n  \"kind\": \"Service\",\n  \"apiVersion\": \"v1\",\n  \"metadata\": {\n    \"name\": \
                         \"kubernetes\"\n  }\n}";
 
-/// A shell in the container's root, with our tools first in its path. The tutorial's addresses and paths become ours.
+/// Runs tutorial commands in a shell with oxetcd's tools first in `PATH`, mapping the tutorial's addresses and paths to the test's.
 struct Shell<'a> {
     root: &'a Path,
     client: String,
@@ -37,7 +36,7 @@ impl Shell<'_> {
         let folders = tools.parent().map(Path::to_path_buf).into_iter().chain(std::env::split_paths(&path));
         let mut command = Command::new("sh");
         command.arg("-c").arg(line).current_dir(self.root);
-        command.env("PATH", std::env::join_paths(folders).expect("a search path"));
+        command.env("PATH", std::env::join_paths(folders).expect("invalid PATH entry"));
         command
     }
 
@@ -52,7 +51,7 @@ fn launch(root: &Path) -> Launch {
     Launch::new(&our_etcd(), &root.join("etcd-data"))
 }
 
-/// `etcd --data-dir=/etcd-data --name node1 …`, as the tutorial starts it.
+/// Starts the server with the tutorial's flags (`etcd --data-dir=/etcd-data --name node1 …`).
 fn start(launch: &Launch) -> Server {
     let (client, peer) = (launch.client_url(), launch.peer_url());
     let everywhere = |url: &str| url.replace("127.0.0.1", "0.0.0.0");
@@ -73,7 +72,7 @@ fn start(launch: &Launch) -> Server {
 fn w3_a_member_its_snapshot_and_its_return() {
     let folder = TempDir::new("w3");
     let root = folder.path();
-    std::fs::create_dir(folder.join("backup-data")).expect("a folder");
+    std::fs::create_dir(folder.join("backup-data")).expect("failed to create the directory");
     let launch = launch(root);
     let shell = Shell { root, client: launch.client_url(), peer: launch.peer_url() };
     let server = start(&launch);
@@ -99,8 +98,8 @@ fn w3_a_member_its_snapshot_and_its_return() {
     let saved = shell.says("etcdctl --endpoints=http://IP:2379 snapshot save /backup-data/snapshot.db");
     assert!(saved.starts_with("Snapshot saved at ") && saved.ends_with("Server version 3.7.0\n"), "{saved}");
     server.kill();
-    std::fs::remove_dir_all(folder.join("etcd-data")).expect("data and container are gone");
-    std::fs::create_dir(folder.join("etcd-data")).expect("a new volume");
+    std::fs::remove_dir_all(folder.join("etcd-data")).expect("failed to remove the directory");
+    std::fs::create_dir(folder.join("etcd-data")).expect("failed to create the directory");
 
     let restored = run(&mut shell.command(
         "etcdctl --endpoints=http://IP:2379 snapshot restore /backup-data/snapshot.db --name node1 \
@@ -128,7 +127,7 @@ fn w3_a_member_its_snapshot_and_its_return() {
     server.stop();
 }
 
-/// A key goes with its lease.
+/// Checks that revoking a lease deletes its attached key.
 fn lease_a_key(shell: &Shell) {
     let granted = shell.says("etcdctl --endpoints=http://IP:2379 lease grant 600");
     let id = granted.strip_prefix("lease ").and_then(|rest| rest.strip_suffix(" granted with TTL(600s)\n"));
@@ -141,7 +140,7 @@ fn lease_a_key(shell: &Shell) {
     assert_eq!(shell.says(get), "");
 }
 
-/// What the line says on stderr then.
+/// Repeats a command until it fails and returns its stderr.
 fn until_it_fails(shell: &Shell, line: &str) -> String {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -149,23 +148,23 @@ fn until_it_fails(shell: &Shell, line: &str) -> String {
         if !output.status.success() {
             return text(&output.stderr);
         }
-        assert!(Instant::now() < end, "{line} still says {}", text(&output.stdout));
+        assert!(Instant::now() < end, "{line} still succeeds with output {}", text(&output.stdout));
     }
 }
 
-/// `watch --prefix …` in one shell shows what another one puts.
+/// Checks that `watch --prefix` in one shell prints a put made in another.
 fn watch_a_sibling(shell: &Shell) {
     let mut command =
         shell.command("exec etcdctl --endpoints=http://IP:2379 watch --prefix '/registry/services/specs/default'");
-    let mut watch = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("a shell");
-    let mut lines = BufReader::new(watch.stdout.take().expect("a pipe")).lines();
-    // Puts go on until the watch shows one: it may begin after the first.
-    let shown = std::thread::spawn(move || [(); 3].map(|()| lines.next().expect("a line").expect("text")));
+    let mut watch = command.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().expect("failed to run the command");
+    let mut lines = BufReader::new(watch.stdout.take().expect("stdio should be piped")).lines();
+    // Keep sending puts until the watch prints one, because the watch may start after the first put.
+    let shown = std::thread::spawn(move || [(); 3].map(|()| lines.next().expect("an expected output line is missing").expect("failed to read UTF-8 text")));
     while !shown.is_finished() {
         shell.says("etcdctl --endpoints=http://IP:2379 put '/registry/services/specs/default/sibling' 'x'");
     }
-    let shown = shown.join().expect("three lines");
-    watch.kill().expect("it still watches");
-    watch.wait().expect("it ends");
+    let shown = shown.join().expect("the thread panicked");
+    watch.kill().expect("failed to signal the process");
+    watch.wait().expect("failed to wait for the process");
     assert_eq!(shown, ["PUT", "/registry/services/specs/default/sibling", "x"]);
 }

@@ -1,5 +1,4 @@
-//! Walkthroughs W1 and W2 on hosts and addresses of their own, in network namespaces, which need root and `ip`. (W4 and W5 are in
-//! walkthroughs_tls.rs, W2 with certificates that members make in tls.rs.)
+//! Follows two cluster setup tutorials: systemd units with TLS, and configuration by environment variables. Members get their own addresses in network namespaces, which requires root and `ip`. See walkthroughs_tls.rs for kubeadm and tls.rs for auto TLS.
 
 mod tools;
 
@@ -13,7 +12,7 @@ use oxetcd_tests::temp::TempDir;
 use std::path::Path;
 use tools::{ask, ids, insist, leader, our_etcdctl, until, words};
 
-/// What a line of our etcdctl prints; it must succeed.
+/// Runs an etcdctl command, asserts success and returns its stdout.
 fn says(folder: &Path, line: &str) -> String {
     let said = insist(|| ask(&our_etcdctl(), folder, &[], &words(line), b""));
     assert_eq!(said.code, Some(0), "{line}: {said:?}");
@@ -24,12 +23,12 @@ fn http(address: &str, port: u16) -> String {
     format!("http://{address}:{port}")
 }
 
-/// `NAME0=URL0,NAME1=…`
+/// Formats an `--initial-cluster` value as `<name>0=<url0>,<name>1=<url1>,…`.
 fn initial_cluster(name: &str, urls: &[String]) -> String {
     urls.iter().enumerate().map(|(n, url)| format!("{name}{n}={url}")).collect::<Vec<_>>().join(",")
 }
 
-/// The unit's flags.
+/// The server flags of the tutorial's systemd unit, with placeholders in braces.
 const W1: &str = "--name {NAME} --cert-file={CERT} --key-file={KEY} --peer-cert-file={CERT} --peer-key-file={KEY} \
                   --trusted-ca-file={CA} --peer-trusted-ca-file={CA} --peer-client-cert-auth --client-cert-auth \
                   --initial-advertise-peer-urls https://{IP}:2380 --listen-peer-urls https://{IP}:2380 \
@@ -37,7 +36,7 @@ const W1: &str = "--name {NAME} --cert-file={CERT} --key-file={KEY} --peer-cert-
                   --initial-cluster-token etcd-cluster-0 --initial-cluster {ALL} --initial-cluster-state new \
                   --data-dir={DATA}";
 
-/// Each member has a host, and so a 127.0.0.1, of its own; one certificate serves them all.
+/// Each member has its own network namespace, and therefore its own 127.0.0.1. All members share one certificate.
 #[test]
 fn w1_the_death_of_the_leader_elects_another() {
     let Some(net) = Net::routed(3) else { return };
@@ -77,7 +76,7 @@ fn w1(net: &Net) {
     assert_eq!(to(&all, "put name john"), "OK\n");
     assert_eq!(to(&all, "get name"), "name\njohn\n");
     let first = leader_of(&all);
-    let dead = all.iter().position(|url| *url == first).expect("one of them");
+    let dead = all.iter().position(|url| *url == first).expect("the leader is not among the endpoints");
     seats.kill(dead);
     let rest = seats.urls();
     let next = leader_of(&rest);
@@ -86,12 +85,12 @@ fn w1(net: &Net) {
     assert_eq!(to(&rest, "put name jane"), "OK\n");
     seats.start(dead);
     assert_eq!(to(std::slice::from_ref(&first), "get name"), "name\njane\n");
-    println!("W1: the leader {first} was killed, {next} leads");
+    println!("killed leader {first}; the new leader is {next}");
 }
 
 const W2: [&str; 3] = ["192.168.144.129", "192.168.144.133", "192.168.144.136"];
 
-/// A member that knows its variables and nothing else.
+/// Returns the launch configuration of a member that is configured only by environment variables.
 fn from_variables(folder: &TempDir, n: usize) -> Launch {
     let (client, peer) = (http(W2[n], 2379), http(W2[n], 2380));
     let mut launch = Launch::bare(&our_etcd(), W2[n]);
@@ -120,11 +119,11 @@ async fn w2() {
     let folder = TempDir::for_cluster("w2");
     let seats = Seats::of((0..3).map(|n| from_variables(&folder, n)).collect());
     let table = says(folder.path(), &format!("--endpoints={} --write-out=table member list", http(W2[0], 2379)));
-    // In numeric order; the first has no leading zeros.
+    // Member IDs are listed in numeric order and printed without leading zeros.
     assert_eq!(ids(&table), [0xae_1193_8136_e019, 0x1a36_316d_0859_0385, 0x50aa_2c95_a5a6_c74b], "{table}");
     for address in W2 {
         let id = format!("{:x}", member_id(&[http(address, 2380)], "etcd-cluster", None));
-        let row = table.lines().find(|row| row.contains(&http(address, 2380))).expect("its row");
+        let row = table.lines().find(|row| row.contains(&http(address, 2380))).expect("an expected output line is missing");
         assert!(row.contains(&format!(" {id} ")) && row.contains("started"), "{id} is not in {row}");
     }
     let to = |n: usize, line: &str| says(folder.path(), &format!("--endpoints={} {line}", http(W2[n], 2379)));

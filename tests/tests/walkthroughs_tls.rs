@@ -1,5 +1,4 @@
-//! Walkthroughs W4 and W5: inside a Kubernetes control plane, with certificates as kubeadm makes them and the flags of its
-//! static pod. W5 runs on the tutorial's addresses, which takes root and `ip`. (W1 and W2 are in walkthroughs_cluster.rs.)
+//! Follows two Kubernetes control plane tutorials, using kubeadm-style certificates and static pod flags. The cluster tutorial runs on its original IP addresses, which requires root and `ip`. See walkthroughs_cluster.rs for other cluster tutorials.
 
 mod tools;
 
@@ -16,8 +15,7 @@ use tools::{Said, added, ask, ids, insist, leader, our_etcdctl, until, words};
 /// The names in kubeadm's server and peer certificates, beside the host's own address.
 const HERE: [&str; 4] = ["localhost", "controlplane", "127.0.0.1", "::1"];
 
-/// What kubeadm leaves in /etc/kubernetes/pki: the authority has `CA:TRUE`, server and peer certificates serve both ends,
-/// those of the API server and of the probes are a client's.
+/// Certificates like those that kubeadm writes to /etc/kubernetes/pki. The CA has `CA:TRUE`. The server and peer certificates allow both server and client auth; the API server and probe certificates allow only client auth.
 struct Kubeadm {
     folder: TempDir,
     ca: Authority,
@@ -38,7 +36,7 @@ impl Kubeadm {
         Kubeadm { folder, ca, server, peer, probe, api_server }
     }
 
-    /// The static pod's flags (reference/process-contract.md section 7), but for names and addresses.
+    /// Adds the flags of kubeadm's etcd static pod, except for names and addresses.
     fn pod(&self, launch: Launch, metrics: u16) -> Launch {
         let (ca, metrics) = (self.ca.file(), format!("http://127.0.0.1:{metrics}"));
         let mut flags = vec![
@@ -56,14 +54,14 @@ impl Kubeadm {
         launch.with_tls(true, true).with_flags(&flags.iter().map(String::as_str).collect::<Vec<_>>())
     }
 
-    /// The three flags of a client that shows this certificate.
+    /// Returns the `--cacert`, `--cert` and `--key` flags for a client that presents `pair`.
     fn shows(&self, pair: &Pair) -> String {
         let [cert, key] = pair.flags("cert", "key");
         format!("--cacert={} {cert} {key}", self.ca.file())
     }
 }
 
-/// A line of our etcdctl in a folder.
+/// Runs an etcdctl command in `dir` and asserts success.
 fn etcdctl(folder: &Path, variables: &[(&str, &str)], line: &str) -> Said {
     let said = insist(|| ask(&our_etcdctl(), folder, variables, &words(line), b""));
     assert_eq!(said.code, Some(0), "{line}: {said:?}");
@@ -89,17 +87,17 @@ fn w4_exported_variables_flags_that_win_and_a_backup() {
     let version = etcdctl(folder, &exported, "version");
     assert_eq!((version.out.as_str(), version.err.as_str()), ("etcdctl version: 3.7.5\nAPI version: 3.7\n", ""));
 
-    // No scheme, and TLS all the same; each flag wins over its variable, with a word of warning.
+    // An endpoint without a scheme still uses TLS. Each flag overrides its environment variable and prints a warning.
     let flags = format!("{} --endpoints={bare}", pki.shows(&pki.server));
     let listed = etcdctl(folder, &exported, &format!("member list {flags}"));
-    let (id, rest) = listed.out.trim_end().split_once(", ").expect("columns");
+    let (id, rest) = listed.out.trim_end().split_once(", ").expect("expected comma-separated columns");
     assert!(u64::from_str_radix(id, 16).is_ok(), "{listed:?}");
     assert_eq!(rest, format!("started, default, {}, {client}, false", server.launch().peer_url()));
     for (variable, _) in &exported[1..] {
         let warned = listed.err.lines().filter(|line| line.contains(&format!("\"{variable}\""))).count();
         assert_eq!(warned, 1, "{variable}: {}", listed.err);
     }
-    assert_eq!(listed.err.lines().count(), 4, "ETCDCTL_API=3 is silent: {}", listed.err);
+    assert_eq!(listed.err.lines().count(), 4, "ETCDCTL_API=3 should not cause a warning: {}", listed.err);
 
     assert_eq!(etcdctl(folder, &exported, "put /registry/a 1").out, "OK\n");
     let saved = etcdctl(folder, &exported, "snapshot save etcd-backup.db");
@@ -110,7 +108,7 @@ fn w4_exported_variables_flags_that_win_and_a_backup() {
     let status = etcdctl(folder, &exported, "snapshot status etcd-backup.db -w table");
     assert!(status.err.contains("etcdutl snapshot status"), "{status:?}");
     let columns = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
-    let head: Vec<&str> = status.out.lines().nth(1).expect("a head").split('│').map(str::trim).collect();
+    let head: Vec<&str> = status.out.lines().nth(1).expect("an expected output line is missing").split('│').map(str::trim).collect();
     assert_eq!(head, [&[""], &columns[..], &[""]].concat());
 
     server.kill();
@@ -122,10 +120,10 @@ fn w4_exported_variables_flags_that_win_and_a_backup() {
 }
 
 const W5: [&str; 4] = ["172.16.68.218", "172.16.68.219", "172.16.68.220", "172.16.68.221"];
-/// The first three, in numeric order.
+/// IDs of the three initial members, in numeric order.
 const W5_IDS: [u64; 3] = [0x42f9_3285_6eb8_87aa, 0x7fc7_8604_4098_7164, 0xa413_3386_5e3c_22ac];
 
-/// A member of W5. All share one host here, so only the first has its 127.0.0.1.
+/// Returns the launch configuration of member `infra<n>`. All members share one network namespace, so only the first listens on 127.0.0.1:2379.
 fn infra(pki: &Kubeadm, n: usize, state: &str, cluster: &str) -> Launch {
     let launch = Launch::bare(&our_etcd(), W5[n]).with_tls(true, true);
     let (client, peer) = (launch.client_url(), launch.peer_url());
@@ -165,13 +163,13 @@ fn w5() {
     let seats = Seats::of((0..3).map(|n| infra(&pki, n, "new", &three)).collect());
     for n in 0..3 {
         for path in ["/livez", "/readyz"] {
-            // Ready means that a leader is known: a member that stood still may not know one for a moment.
-            until("a probe's answer", || {
+            // Retry, because readiness requires a known leader and a stalled member may briefly have none.
+            until("the probe to succeed", || {
                 (web::send(&format!("127.0.0.1:{}", metrics(n)), "GET", path, &[], "").status == 200).then_some(())
             });
         }
     }
-    // The probe of older manifests, in its own spelling of the endpoint.
+    // Older kubeadm manifests probe with etcdctl and put the IPv4 address in brackets.
     let local = "https://[127.0.0.1]:2379";
     let probe = format!("--endpoints={local} {}", pki.shows(&pki.probe));
     let health = etcdctl(folder, &[], &format!("{probe} endpoint health"));
@@ -191,17 +189,17 @@ fn w5() {
     let saved = etcdctl(folder, &[], &oldest);
     assert!(saved.out.starts_with("Snapshot saved at F\n") && folder.join("F").is_file(), "{saved:?}");
     for (old, new) in [("--cert-file", "--cert"), ("--key-file", "--key"), ("--ca-file", "--cacert")] {
-        assert!(saved.err.contains(&format!("{old} is an old name of {new}\n")), "{}", saved.err);
+        assert!(saved.err.contains(&format!("{old} is a deprecated alias of {new}\n")), "{}", saved.err);
     }
     fourth(&pki, &seats);
 }
 
-/// `member add` sent to a follower; the fourth starts with the initial cluster in no order.
+/// Sends `member add` to a follower, then starts the fourth member with a shuffled `--initial-cluster`.
 fn fourth(pki: &Kubeadm, seats: &Seats) {
     let (folder, shows) = (pki.folder.path(), pki.shows(&pki.api_server));
     let all = format!("--endpoints={} {shows}", seats.urls().join(","));
     let leader = until("a leader", || leader(&etcdctl(folder, &[], &format!("{all} -w json endpoint status")).out));
-    let follower = seats.urls().into_iter().find(|url| *url != leader).expect("two follow");
+    let follower = seats.urls().into_iter().find(|url| *url != leader).expect("no follower found");
     let add = format!("--endpoints={follower} {shows} member add infra3 --peer-urls=https://{}:2380", W5[3]);
     let added = added(|| insist(|| ask(&our_etcdctl(), folder, &[], &words(&add), b"")));
     assert!(added.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\"") && added.contains("infra3="), "{added}");

@@ -1,6 +1,6 @@
 //! Requests that are valid by Go's protobuf rules but unusual: unknown fields, wrong wire types and deep nesting.
 //!
-//! A Go member writes such requests to the log as they are, so every oxetcd member must apply them as Go does.
+//! A Go etcd member writes such requests to the raft log unchanged, so every oxetcd member must apply them as Go etcd does.
 
 use api::pb::authpb::{UserAddOptions, permission::Type};
 use api::pb::etcdserverpb as pb;
@@ -40,7 +40,7 @@ fn nested_put(levels: usize) -> Bytes {
 }
 
 async fn version_of(wire: &Wire, key: &str) -> i64 {
-    let range: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get(key)).await.expect("a range");
+    let range: pb::RangeResponse = wire.unary(ask::RANGE, &ask::get(key)).await.expect("range request failed");
     range.kvs.first().map_or(0, |kv| kv.version)
 }
 
@@ -106,7 +106,7 @@ fn mutate(message: &[u8], rng: &mut Rng) -> Vec<u8> {
     fields.concat()
 }
 
-/// Returns the method and the bytes of a valid request that goes through the log.
+/// Returns the method and encoding of a random valid request that is replicated through raft.
 fn valid_request(rng: &mut Rng) -> (&'static str, Vec<u8>) {
     let key = format!("key{}", rng.below(6));
     let name = format!("name{}", rng.below(30));
@@ -176,7 +176,7 @@ async fn send_mutations_through(version: &str) {
     for n in 0..3 {
         let wire = seats.steady(n);
         let status: pb::AuthStatusResponse =
-            wire.unary(AUTH_STATUS, &pb::AuthStatusRequest {}).await.expect("a status");
+            wire.unary(AUTH_STATUS, &pb::AuthStatusRequest {}).await.expect("failed to get the status");
         states.push((status.auth_revision, version_of(&wire, "deep").await));
     }
     assert_eq!(states, [(states[0].0, 1); 3]);
@@ -200,7 +200,7 @@ async fn a_go_directory_with_unusual_entries_can_be_migrated() {
     let server = launch.start();
     let wire = Wire::connect(&server.client_url()).await;
     wire.bytes(ask::PUT, PUT_WITH_WRONG_WIRE_TYPE, &[]).await.expect("Go ignores the field");
-    wire.bytes(ask::TXN, nested_put(49), &[]).await.expect("a nested transaction");
+    wire.bytes(ask::TXN, nested_put(49), &[]).await.expect("transaction failed");
     // Go stores the unknown field of the options in its backend.
     let user = [field(1, b"alice"), field(3, b"\x08\x01\x0a\x00")].concat();
     wire.bytes(USER_ADD, user.into(), &[]).await.expect("Go ignores the field");
@@ -210,7 +210,7 @@ async fn a_go_directory_with_unusual_entries_can_be_migrated() {
     let wire = Wire::connect(&server.client_url()).await;
     assert_eq!((version_of(&wire, "k").await, version_of(&wire, "deep").await), (1, 1));
     let users: pb::AuthUserListResponse =
-        wire.unary("/etcdserverpb.Auth/UserList", &pb::AuthUserListRequest {}).await.expect("a list");
+        wire.unary("/etcdserverpb.Auth/UserList", &pb::AuthUserListRequest {}).await.expect("list request failed");
     assert_eq!(users.users, ["alice"]);
 }
 
@@ -220,9 +220,9 @@ async fn transactions_nest_as_deeply_as_max_txn_ops_allows() {
     let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
     let server = launch.start();
     let wire = Wire::connect(&server.client_url()).await;
-    wire.bytes(ask::TXN, nested_put(127), &[]).await.expect("127 levels");
+    wire.bytes(ask::TXN, nested_put(127), &[]).await.expect("127 nesting levels should be accepted");
     for levels in [128, 4998] {
-        let refused = wire.bytes(ask::TXN, nested_put(levels), &[]).await.expect_err("over the limit");
+        let refused = wire.bytes(ask::TXN, nested_put(levels), &[]).await.expect_err("nesting beyond the limit should fail");
         assert_eq!(refused.message(), "etcdserver: too many operations in txn request");
     }
 
@@ -239,8 +239,8 @@ async fn transactions_nest_as_deeply_as_max_txn_ops_allows() {
     for url in [server.client_url(), proxy.url()] {
         let wire = Wire::connect(&url).await;
         wire.bytes(ask::PUT, PUT_WITH_WRONG_WIRE_TYPE, &[]).await.expect("the field is ignored");
-        wire.bytes(ask::TXN, nested_put(4998), &[]).await.expect("the most that Go can apply");
-        let refused = wire.bytes(ask::TXN, nested_put(4999), &[]).await.expect_err("over the limit");
+        wire.bytes(ask::TXN, nested_put(4998), &[]).await.expect("Go etcd's maximum nesting depth should be accepted");
+        let refused = wire.bytes(ask::TXN, nested_put(4999), &[]).await.expect_err("nesting beyond the limit should fail");
         assert!(refused.message().ends_with("exceeded maximum recursion depth"), "{refused}");
     }
     server.kill();

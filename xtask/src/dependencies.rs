@@ -1,22 +1,22 @@
-//! What may stand in Cargo.lock: licences that go with Apache-2.0, sources that can be rebuilt, no banned crates.
+//! Checks the dependencies in Cargo.lock: licenses must be compatible with Apache-2.0, sources must be a registry, and no crate may be banned.
 
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::process::Command;
 
-/// Permissive licences whose terms NOTICE and the source archive meet.
+/// Allowed permissive licenses. NOTICE and the source archive satisfy their terms.
 const LICENCES: [&str; 8] = ["0BSD", "Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", "Unicode-3.0", "Zlib"];
-/// Not here, and why.
+/// Banned crates, each with the reason.
 const BANNED: [(&str, &str); 4] = [
-    ("openssl", "rustls is the one TLS library"),
-    ("openssl-sys", "rustls is the one TLS library"),
-    ("raft", "the consensus core is ours (docs/decisions/0001); tests may compare with it"),
-    ("serde_yaml", "unmaintained; serde-saphyr"),
+    ("openssl", "use rustls instead"),
+    ("openssl-sys", "use rustls instead"),
+    ("raft", "oxetcd has its own raft implementation (docs/decisions/0001); allowed only in tests"),
+    ("serde_yaml", "unmaintained; use serde-saphyr"),
 ];
-/// Banned from everything that is built, but not from tests.
+/// Banned crates that tests may still use as reference implementations.
 const ORACLES: [&str; 1] = ["raft"];
 
-/// Fails with all that is wrong.
+/// Checks all dependencies and returns an error that lists every violation.
 pub fn check() -> Result<(), Box<dyn std::error::Error>> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo).args(["metadata", "--format-version", "1", "--locked"]).output()?;
@@ -28,13 +28,13 @@ pub fn check() -> Result<(), Box<dyn std::error::Error>> {
     let built = built(&metadata);
     let wrong: Vec<String> = packages.iter().filter_map(|p| verdict(p, &built).err()).collect();
     if wrong.is_empty() {
-        println!("{} packages: licences, sources and bans are in order", packages.len());
+        println!("{} packages passed the license, source and ban checks", packages.len());
         return Ok(());
     }
     Err(wrong.join("\n").into())
 }
 
-/// Ids of the packages that binaries are made of or with: all that is reached without dev-dependencies.
+/// Returns the IDs of all packages reachable from the workspace without dev-dependencies.
 fn built(metadata: &Value) -> BTreeSet<&str> {
     let nodes = metadata["resolve"]["nodes"].as_array().map_or(&[][..], Vec::as_slice);
     let members = metadata["workspace_members"].as_array().map_or(&[][..], Vec::as_slice);
@@ -62,15 +62,15 @@ fn verdict(package: &Value, built: &BTreeSet<&str>) -> Result<(), String> {
     if source.is_some_and(|s| !s.starts_with("registry+")) {
         return Err(format!("{shown}: comes from {}, not from the registry", source.unwrap_or_default()));
     }
-    // Our own crates carry no source.
+    // Workspace crates have no source and are exempt from bans.
     let compared_with = ORACLES.contains(&name) && !package["id"].as_str().is_some_and(|id| built.contains(id));
     let banned = BANNED.iter().find(|(banned, _)| *banned == name);
     if let Some((_, why)) = banned.filter(|_| source.is_some() && !compared_with) {
         return Err(format!("{shown}: banned: {why}"));
     }
-    let licence = package["license"].as_str().ok_or_else(|| format!("{shown}: names no licence"))?;
+    let licence = package["license"].as_str().ok_or_else(|| format!("{shown}: no license declared"))?;
     let expression = spdx::Expression::parse_mode(licence, spdx::ParseMode::LAX)
-        .map_err(|e| format!("{shown}: its licence {licence:?} can't be read: {e}"))?;
+        .map_err(|e| format!("{shown}: failed to parse license {licence:?}: {e}"))?;
     let fine = expression.evaluate(|wanted| wanted.license.id().is_some_and(|id| LICENCES.contains(&id.name)));
-    if fine { Ok(()) } else { Err(format!("{shown}: licence {licence}")) }
+    if fine { Ok(()) } else { Err(format!("{shown}: license {licence} is not allowed")) }
 }

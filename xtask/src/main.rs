@@ -1,17 +1,14 @@
-//! Project chores that need more than cargo.
+//! Project maintenance tasks that cargo alone cannot perform.
 //!
 //! `cargo run -p xtask -- protos` writes the protobuf messages into `crates/api/src/pb/`. They are checked in, so a
 //! user builds neither protoc nor a generator. `cargo run -p xtask -- protos --check` fails when the checked-in code
 //! is stale. There are no service stubs: `crates/rpc/src/methods.rs` is the table of methods.
 //!
-//! `cargo run -p xtask -- docs` writes what is generated from the server's table of settings (`docs/configuration.md`,
-//! `docs/etcd.conf.yml.sample`) and, of that and the command lines' tables, the manual pages; `docs --check` fails when one of
-//! them is stale.
+//! `cargo run -p xtask -- docs` generates `docs/configuration.md`, `docs/etcd.conf.yml.sample` and the man pages from the flag and command tables. `docs --check` fails if one of them is stale.
 //!
-//! `cargo run -p xtask -- dependencies` checks licences, sources and bans of everything in Cargo.lock.
+//! `cargo run -p xtask -- dependencies` checks the licenses, sources and bans of everything in Cargo.lock.
 //!
-//! `cargo run -p xtask -- release` makes the tarball, the Debian package and the container images; `train FILE` the profile that
-//! guides their compiler.
+//! `cargo run -p xtask -- release` builds the tarball, the Debian package and the container images. `train FILE` records the profile for their profile-guided optimization (PGO).
 
 mod dependencies;
 mod release;
@@ -64,7 +61,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// The programs know their tables; building them here would make every other chore wait for it.
+/// Runs the documentation generators as subprocesses. Linking them into xtask would slow the build of every other task.
 fn docs(check: bool) -> Result<()> {
     for (package, example) in [("etcd", "documents"), ("etcdctl", "manuals")] {
         let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
@@ -72,7 +69,7 @@ fn docs(check: bool) -> Result<()> {
         command.args(["run", "--quiet", "--locked", "-p", package, "--example", example, "--"]);
         command.args(check.then_some("--check"));
         if !command.status()?.success() {
-            return Err(format!("the documents are not what the tables of {package} say").into());
+            return Err(format!("the generated documentation of {package} is stale or could not be generated").into());
         }
     }
     Ok(())
@@ -92,7 +89,7 @@ fn protos(check: bool) -> Result<()> {
     outcome
 }
 
-/// The messages' own description, which the JSON gateway works by: what is needed of it to read and write messages.
+/// Writes or checks the protobuf descriptors that the JSON gateway uses, with source info stripped.
 fn descriptors(mut fds: prost_types::FileDescriptorSet, target: &Path, check: bool) -> Result<()> {
     fds.file.iter_mut().for_each(|file| file.source_code_info = None);
     let fresh = fds.encode_to_vec();

@@ -1,7 +1,8 @@
-//! etcd's error table: gRPC code and text of every error a client can see (reference: etcd
-//! `api/v3rpc/rpctypes/error.go` and `server/etcdserver/api/v3rpc/util.go`). Clients match on the text.
+//! The gRPC code and message of every error that etcd returns to clients.
+//!
+//! Clients match on the message text, so it must equal Go etcd's (`api/v3rpc/rpctypes/error.go` and `server/etcdserver/api/v3rpc/util.go`).
 
-/// gRPC status codes, with their numbers on the wire.
+/// A gRPC status code. The discriminants are the values sent on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(i32)]
 pub enum Code {
@@ -24,7 +25,7 @@ pub enum Code {
     Unauthenticated = 16,
 }
 
-/// What a request is refused with. Every variant but the last two is a row of etcd's table.
+/// An error returned to a client. Each variant except `Other` and `Coded` corresponds to an error in Go etcd's `rpctypes` package.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
     EmptyKey,
@@ -90,9 +91,9 @@ pub enum Error {
     NoInflightDowngrade,
     Canceled,
     DeadlineExceeded,
-    /// An error outside the table: sent with code Unknown and its own text.
+    /// An error with a custom message, sent with the code `Unknown`.
     Other(std::borrow::Cow<'static, str>),
-    /// An error outside the table that has a code of its own.
+    /// An error with a custom code and message.
     Coded(Code, std::borrow::Cow<'static, str>),
 }
 
@@ -103,7 +104,7 @@ impl Error {
     pub const NOT_PROPOSED: Error =
         Error::Coded(Code::DeadlineExceeded, std::borrow::Cow::Borrowed("context deadline exceeded"));
 
-    /// The table's rows, for tests and documentation.
+    /// All predefined errors, for tests and documentation.
     pub const TABLE: &'static [Error] = &[
         Error::EmptyKey,
         Error::KeyNotFound,
@@ -170,8 +171,9 @@ impl Error {
         Error::DeadlineExceeded,
     ];
 
-    /// The code as it reaches the wire. Two rows reach it as Unknown although the table says otherwise:
-    /// upstream points them at a client-side object that is no gRPC status.
+    /// Returns the gRPC code sent to the client.
+    ///
+    /// `MemberNotEnoughStarted` and `RequestTooManyRequests` are sent as `Unknown` although `rpctypes` defines other codes, because Go etcd maps them to client-side errors that have no gRPC status.
     pub fn code(&self) -> Code {
         match self {
             Error::EmptyKey => Code::InvalidArgument,
@@ -242,7 +244,7 @@ impl Error {
         }
     }
 
-    /// The text as it reaches the wire.
+    /// Returns the error message sent to the client.
     pub fn message(&self) -> &str {
         match self {
             Error::EmptyKey => "etcdserver: key is not provided",

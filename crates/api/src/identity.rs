@@ -1,4 +1,4 @@
-//! Ids of members and clusters, as every etcd computes them (semantics 11.1).
+//! Computes member and cluster IDs exactly as Go etcd does (`server/etcdserver/api/membership`).
 
 use sha1::{Digest, Sha1};
 
@@ -6,8 +6,9 @@ fn first_eight(digest: &[u8]) -> u64 {
     u64::from_be_bytes(std::array::from_fn(|i| digest[i]))
 }
 
-/// A member's id: its sorted peer URLs, the cluster's token, and when it was added, in seconds since the epoch. Founding
-/// members have no such time; added ones have the token "".
+/// Computes a member ID by hashing the sorted peer URLs, the cluster token, and the Unix time in seconds at which the member was added.
+///
+/// Initial members have no `added_s`. Members added later use an empty `token`.
 pub fn member_id(peer_urls: &[String], token: &str, added_s: Option<u64>) -> u64 {
     let mut urls: Vec<&str> = peer_urls.iter().map(String::as_str).collect();
     urls.sort_unstable();
@@ -22,7 +23,7 @@ pub fn member_id(peer_urls: &[String], token: &str, added_s: Option<u64>) -> u64
     first_eight(&hash.finalize())
 }
 
-/// The id of a cluster: its founding members' ids.
+/// Computes the cluster ID by hashing the sorted IDs of the initial members.
 pub fn cluster_id(members: &[u64]) -> u64 {
     let mut ids = members.to_vec();
     ids.sort_unstable();
@@ -44,7 +45,7 @@ mod tests {
         assert_eq!(cluster_id(&[member]), 0xcdf8_1819_4e3a_8c32);
     }
 
-    /// The tutorials' own (walkthroughs W2 and W5).
+    /// The expected IDs come from the output shown in two etcd tutorials.
     #[test]
     fn ids_are_those_that_tutorials_show() {
         let id = |ip: &str| member_id(&[format!("http://{ip}:2380")], "etcd-cluster", None);

@@ -1,12 +1,11 @@
-//! etcd's messages, error table and versions: the vocabulary that every other crate speaks. No IO.
+//! etcd's message types, errors and versions, shared by all other crates. This crate performs no I/O.
 //!
-//! * [`pb`] — protobuf code generated from `proto/` by `cargo run -p xtask -- protos`; message types only.
-//! * [`raft`] — the plain types of the consensus protocol and their exact wire form. The rest of the tree
-//!   works on these; `pb::raftpb` (proto2, every field optional) is touched only here.
-//! * [`recipes`] — the requests of locks and elections.
-//! * [`error`] — etcd's error table: code and text are API, clients match on them.
-//! * [`version`] — what this build says it is.
-//! * [`wire`] — protobuf decoding by Go's rules, for requests and log entries.
+//! * [`pb`]: protobuf message types, generated from `proto/` by `cargo run -p xtask -- protos`.
+//! * [`raft`]: raft's message types and their exact wire format. Other crates use these instead of `pb::raftpb`, in which every field is optional (proto2).
+//! * [`recipes`]: request builders for locks and elections.
+//! * [`error`]: etcd's errors. Their codes and messages are part of the API, because clients match on them.
+//! * [`version`]: the versions that this build reports.
+//! * [`wire`]: protobuf decoding by Go's rules, for requests and log entries.
 
 pub mod error;
 pub mod identity;

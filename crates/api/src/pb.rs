@@ -1,4 +1,4 @@
-//! Generated protobuf messages, one module a package. Regenerate with `cargo run -p xtask -- protos`.
+//! Generated protobuf messages, with one module per package. Regenerate them with `cargo run -p xtask -- protos`.
 #![allow(clippy::all, clippy::pedantic)]
 
 macro_rules! packages {
@@ -24,5 +24,5 @@ packages! {
     walpb = "walpb",
 }
 
-/// All of `proto/` as an encoded `FileDescriptorSet`: what reads and writes messages without knowing their types works by it.
+/// The encoded `FileDescriptorSet` of all files in `proto/`, for code that handles messages by reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("pb/descriptors.bin");

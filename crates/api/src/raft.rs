@@ -1,14 +1,12 @@
-//! Plain types of the consensus protocol and their wire form.
+//! Raft's message types and their wire format.
 //!
-//! Every absent proto2 field reads as zero; what is written follows Go etcd 3.7 (reference/raft-compat.md):
-//! an entry leaves `Type` out when normal and `Data` out when empty, a HardState writes all three fields, a
-//! ConfState writes its ids unpacked and always `auto_leave`. gogo readers (3.5, 3.6) accept these bytes.
+//! Absent proto2 fields decode as zero. Encoding matches Go etcd 3.7: an entry omits `Type` if it is normal and `Data` if it is empty, a `HardState` has all three fields, and a `ConfState` has unpacked IDs and always includes `auto_leave`. etcd 3.5 and 3.6, which use gogo/protobuf, accept this encoding.
 
 use crate::pb::raftpb as pb;
 use bytes::Bytes;
 use prost::Message as _;
 
-/// Bytes from outside that are no message of this protocol.
+/// The error returned when bytes cannot be decoded as a raft message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Malformed(pub String);
 
@@ -30,11 +28,11 @@ pub enum EntryKind {
     #[default]
     Normal,
     ConfChange,
-    /// Never written by etcd; known so that raft's transcripts and odd logs can be named.
+    /// A conf change in the V2 format. etcd never writes one, but etcd-io/raft's test data and other logs may contain it.
     ConfChangeV2,
 }
 
-/// One log entry.
+/// A raft log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Entry {
     pub term: u64,
@@ -71,13 +69,13 @@ impl Entry {
         Entry::from_pb(pb::Entry::decode(bytes)?)
     }
 
-    /// Size on the wire, bytes: what `MaxSizePerMsg` counts.
+    /// Returns the encoded size in bytes, which counts toward `MaxSizePerMsg`.
     pub fn encoded_len(&self) -> usize {
         self.to_pb().encoded_len()
     }
 }
 
-/// Term, vote and commit index: what must be durable before a promise leaves.
+/// A node's persistent raft state: term, vote and commit index. It must be durable before votes or acknowledgments that depend on it are sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HardState {
     pub term: u64,
@@ -100,8 +98,7 @@ impl HardState {
     }
 }
 
-/// The members of a configuration. `voters_outgoing`, `learners_next` and `auto_leave` belong to joint
-/// consensus, which etcd never enters; they are kept so that foreign bytes survive.
+/// The members of a raft configuration. `voters_outgoing`, `learners_next` and `auto_leave` are for joint consensus. etcd never uses them, but they are kept so that decoding and re-encoding loses no data.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfState {
     pub voters: Vec<u64>,
@@ -141,7 +138,7 @@ pub struct SnapshotMetadata {
     pub term: u64,
 }
 
-/// A raft snapshot: the state machine's image (in etcd: the v2 JSON of the membership) and where it stands.
+/// A raft snapshot: application data (in etcd, the membership as v2 store JSON) with its log position and configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
     pub data: Bytes,
@@ -185,10 +182,10 @@ impl Snapshot {
     }
 }
 
-/// Message kinds with their numbers on the wire. Storage messages never leave the member.
+/// The type of a raft message, numbered as on the wire. Storage messages are local to a member.
 pub use pb::MessageType;
 
-/// One protocol message. Zero means absent.
+/// A raft protocol message. A zero value means that the field is absent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Message {
     pub kind: MessageType,
@@ -199,18 +196,18 @@ pub struct Message {
     pub index: u64,
     pub entries: Vec<Entry>,
     pub commit: u64,
-    /// Only in MsgStorageAppend: the vote to store.
+    /// The vote to persist. Set only in `MsgStorageAppend`.
     pub vote: u64,
     pub snapshot: Option<Snapshot>,
     pub reject: bool,
     pub reject_hint: u64,
     pub context: Bytes,
-    /// Only in storage messages: sent out once the work is durable or applied.
+    /// Messages to deliver once the append or apply has completed. Set only in storage messages.
     pub responses: Vec<Message>,
 }
 
 impl Message {
-    /// Responses are left out: they belong to local storage messages only.
+    /// Converts the message to its protobuf form, omitting `responses` because only local storage messages have them.
     pub fn to_pb(&self) -> pb::Message {
         let some = |v: u64| (v != 0).then_some(v);
         pb::Message {
@@ -257,7 +254,7 @@ impl Message {
     }
 }
 
-/// Kinds of a V1 configuration change, with etcd's numbers (raft-rs numbers them differently).
+/// The type of a configuration change. The values match etcd's and differ from those of raft-rs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ConfChangeKind {
     #[default]
@@ -267,14 +264,14 @@ pub enum ConfChangeKind {
     AddLearnerNode = 3,
 }
 
-/// A V1 configuration change as it stands in an entry's data.
+/// A V1 configuration change, as stored in a log entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfChange {
-    /// Request id: the key under which the proposer waits.
+    /// The request ID, which the proposer uses to wait for the result.
     pub id: u64,
     pub kind: ConfChangeKind,
     pub node_id: u64,
-    /// JSON of the member, see reference/raft-compat.md 3.2.
+    /// The affected member, encoded as JSON.
     pub context: Bytes,
 }
 

@@ -1,7 +1,8 @@
-//! The requests of clientv3's concurrency recipes: locks and elections of our clients, of our Lock and Election services
-//! and of Go's programs exclude each other, because keys and comparisons are the same (`client/v3/concurrency`).
+//! Request builders for locks and elections.
 //!
-//! Whoever waits for a name holds a key `name/LEASE` below it; the oldest of these owns the name.
+//! They use the same keys and comparisons as Go's `client/v3/concurrency`, so mutual exclusion holds across oxetcd's client, its Lock and Election services, and Go clients.
+//!
+//! Each contender creates the key `<name>/<lease ID>`. The key with the lowest create revision owns the lock or leadership.
 
 use crate::pb::etcdserverpb as pb;
 use crate::pb::mvccpb;
@@ -11,7 +12,7 @@ use pb::range_request::{SortOrder, SortTarget};
 use pb::request_op::Request as Op;
 use pb::response_op::Response as Done;
 
-/// The end of the range of all keys that begin with `prefix`; `\0`, every key from there on, where there is none.
+/// Returns the range end that selects all keys with `prefix`. Returns `\0` (unbounded) if the prefix is empty or all `0xff`.
 pub fn prefix_end(prefix: &[u8]) -> Bytes {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
@@ -23,7 +24,7 @@ pub fn prefix_end(prefix: &[u8]) -> Bytes {
     Bytes::from_static(&[0])
 }
 
-/// An operation of a transaction.
+/// Wraps a request as a transaction operation.
 pub fn op(op: Op) -> pb::RequestOp {
     pb::RequestOp { request: Some(op) }
 }
@@ -38,42 +39,42 @@ fn compare(key: &Bytes, target: CompareTarget, result: CompareResult, value: Tar
     }
 }
 
-/// That the key was created at this revision; 0: that it is not there.
+/// Builds a comparison that succeeds if the key's create revision is `revision`. Use 0 to test that the key does not exist.
 pub fn created_is(key: &Bytes, revision: i64) -> pb::Compare {
     compare(key, CompareTarget::Create, CompareResult::Equal, TargetUnion::CreateRevision(revision))
 }
 
-/// That the key was created before this revision, or is not there.
+/// Builds a comparison that succeeds if the key was created before `revision` or does not exist.
 pub fn created_before(key: &Bytes, revision: i64) -> pb::Compare {
     compare(key, CompareTarget::Create, CompareResult::Less, TargetUnion::CreateRevision(revision))
 }
 
-/// That the key was written last at this revision; 0: that it is not there.
+/// Builds a comparison that succeeds if the key's mod revision is `revision`. Use 0 to test that the key does not exist.
 pub fn modified_is(key: &Bytes, revision: i64) -> pb::Compare {
     compare(key, CompareTarget::Mod, CompareResult::Equal, TargetUnion::ModRevision(revision))
 }
 
-/// That the key was written last before this revision, or is not there.
+/// Builds a comparison that succeeds if the key was last modified before `revision` or does not exist.
 pub fn modified_before(key: &Bytes, revision: i64) -> pb::Compare {
     compare(key, CompareTarget::Mod, CompareResult::Less, TargetUnion::ModRevision(revision))
 }
 
-/// That no lease is attached to the key.
+/// Builds a comparison that succeeds if the key has no lease.
 pub fn is_without_lease(key: &Bytes) -> pb::Compare {
     compare(key, CompareTarget::Lease, CompareResult::Equal, TargetUnion::Lease(0))
 }
 
-/// Where the keys of a name are: `name/`.
+/// Returns `<name>/`, the key prefix of a lock or election.
 pub fn below(name: &[u8]) -> Bytes {
     [name, b"/"].concat().into()
 }
 
-/// The key of a name and a session's lease.
+/// Returns a session's key for a lock or election: `<name>/<lease ID in hex>`.
 pub fn key_of(name: &[u8], lease: i64) -> Bytes {
     [name, format!("/{lease:x}").as_bytes()].concat().into()
 }
 
-/// The oldest key that begins with `prefix`.
+/// Builds a request for the key under `prefix` with the lowest create revision.
 pub fn oldest(prefix: &Bytes) -> pb::RangeRequest {
     pb::RangeRequest {
         key: prefix.clone(),
@@ -85,12 +86,12 @@ pub fn oldest(prefix: &Bytes) -> pb::RangeRequest {
     }
 }
 
-/// The newest of the keys that begin with `prefix` and are older than `revision`.
+/// Builds a request for the last key under `prefix` that was created before `revision`.
 pub fn newest_before(prefix: &Bytes, revision: i64) -> pb::RangeRequest {
     pb::RangeRequest { sort_order: SortOrder::Descend as i32, max_create_revision: revision - 1, ..oldest(prefix) }
 }
 
-/// Puts a session's key below a name, unless it is there, and asks for the owner.
+/// Builds a transaction that creates the session's key for a lock or election if it is missing, and reads the current owner.
 pub fn take_place(name: &[u8], lease: i64, value: Bytes) -> pb::TxnRequest {
     let key = key_of(name, lease);
     let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
@@ -102,19 +103,20 @@ pub fn take_place(name: &[u8], lease: i64, value: Bytes) -> pb::TxnRequest {
     }
 }
 
-/// A place in the queue for a name.
+/// A session's position in the wait queue of a lock or election.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Place {
-    /// When the key was created: the place itself.
+    /// Create revision of the session's key, which determines its order in the queue.
     pub revision: i64,
     pub header: Option<pb::ResponseHeader>,
-    /// The session's key, if it was there before.
+    /// The session's key, if it already existed.
     pub existing: Option<mvccpb::KeyValue>,
+    /// The key of the current lock holder or election leader.
     pub owner: Option<mvccpb::KeyValue>,
 }
 
 impl Place {
-    /// Reads the answer to [`take_place`].
+    /// Extracts the position from the response to [`enqueue_txn`].
     pub fn read(response: pb::TxnResponse) -> Place {
         let mut ranges = response.responses.into_iter().filter_map(|r| match r.response {
             Some(Done::ResponseRange(r)) => Some(r.kvs.into_iter().next()),
@@ -127,7 +129,7 @@ impl Place {
         Place { revision, header: response.header, existing, owner }
     }
 
-    /// Whether nobody was there before.
+    /// Returns whether this session is first in the queue and so owns the lock or leadership.
     pub fn is_first(&self) -> bool {
         self.owner.as_ref().is_none_or(|owner| owner.create_revision == self.revision)
     }

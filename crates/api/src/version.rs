@@ -1,14 +1,14 @@
-//! Versions that etcd shows to the world.
+//! The version numbers that the server reports, and version parsing.
 
-/// The etcd version this build speaks: status, `/version`, `--version` and metrics agree on it.
+/// The etcd version that this build implements, as reported by Status, `/version`, `--version` and metrics.
 pub const SERVER: &str = "3.7.5";
-/// The cluster version a cluster of only such servers decides on (major.minor.0).
+/// The cluster version (`major.minor.0`) chosen when all members run this release.
 pub const CLUSTER: &str = "3.7.0";
-/// The lowest cluster version this server can talk to.
+/// The oldest cluster version that this server is compatible with.
 pub const MIN_CLUSTER: &str = "3.0.0";
-/// The data schema this build writes (`meta/storageVersion`).
+/// The storage schema version that this build writes to `meta/storageVersion`.
 pub const STORAGE: &str = "3.7.0";
-/// This project's own version.
+/// The oxetcd release version.
 pub const OXETCD: &str = env!("CARGO_PKG_VERSION");
 
 /// A `major.minor.patch` version as etcd prints and compares it.

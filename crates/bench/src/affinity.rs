@@ -1,20 +1,20 @@
-//! Which core runs what: servers on one, load on another, so that neither takes time from the other.
+//! CPU affinity and scheduling. Servers and the load generator run on separate cores so that they do not compete for CPU time.
 
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use std::fs::File;
 use std::io::{self, Write as _};
 
-/// Binds the calling thread, and every thread and process it starts from now on, to one core.
+/// Pins the calling thread to `core`. Threads and processes that it starts later inherit the affinity.
 pub fn pin(core: usize) -> io::Result<()> {
     if core >= CpuSet::MAX_CPU {
-        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("there is no core {core}")));
+        return Err(io::Error::new(io::ErrorKind::InvalidInput, format!("CPU core {core} does not exist")));
     }
     let mut set = CpuSet::new();
     set.set(core);
     Ok(sched_setaffinity(None, &set)?)
 }
 
-/// Runs `start` on `core`, so that the process it starts inherits that core, and goes back to where it was.
+/// Runs `start` pinned to `core`, so that the process it spawns inherits that core, and then restores the thread's affinity.
 pub fn started_on<T>(core: Option<usize>, start: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let Some(core) = core else {
         return start();
@@ -26,22 +26,21 @@ pub fn started_on<T>(core: Option<usize>, start: impl FnOnce() -> io::Result<T>)
     started
 }
 
-/// From now on the calling thread, and those it starts, give their core to any other that wakes. Nice 19 is not enough: such a thread
-/// ends its slice first, and a request that is due meanwhile waits for the tool and not for the server.
+/// Switches the calling thread, and threads that it starts later, to `SCHED_IDLE`, so that any other thread preempts them.
+///
+/// Nice 19 is not enough, because such a thread finishes its time slice first, and that delay would be measured as server latency.
 pub fn give_way() {
-    // SAFETY: zeros are a valid `sched_param`, which outlives the call and is only read. Where the call is refused, measured times
-    // grow and never shrink.
+    // SAFETY: an all-zero `sched_param` is valid, outlives the call, and is only read. A failure is ignored, because it can only increase measured latencies.
     unsafe {
         let param: libc::sched_param = std::mem::zeroed();
         libc::pthread_setschedparam(libc::pthread_self(), libc::SCHED_IDLE, &raw const param);
     }
 }
 
-/// While the answer is open no processor sleeps (Linux's PM QoS, which `cyclictest` and tuned's `latency-performance` use). Of a
-/// virtual machine's, one that sleeps waits for the host before it runs again: for milliseconds, where that has other guests.
+/// Keeps all CPUs out of idle states while the returned file is open. Uses Linux PM QoS, like `cyclictest` and tuned's `latency-performance` profile. On a busy host, an idle virtual CPU can take milliseconds to be scheduled again.
 ///
 /// # Errors
-/// There is no such device, or it is root's.
+/// Fails if `/dev/cpu_dma_latency` does not exist or the caller is not root.
 pub fn keep_awake() -> io::Result<File> {
     const DEVICE: &str = "/dev/cpu_dma_latency";
     const MICROSECONDS_TO_WAKE: i32 = 0;
@@ -52,11 +51,11 @@ pub fn keep_awake() -> io::Result<File> {
     ask().map_err(|e| io::Error::new(e.kind(), format!("{DEVICE}: {e}; run as root, or without --awake")))
 }
 
-/// Lets this process have as many open files as it may: 16,000 connections need them.
+/// Raises the open file limit to the hard limit, which runs with 16,000 connections need.
 pub fn raise_file_limit() {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
-    // Where it is refused, the connections past the old limit fail and say so.
+    // Ignore a failure here. Connections beyond the old limit then report their own errors.
     let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum });
 }
 

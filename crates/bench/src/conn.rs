@@ -1,10 +1,9 @@
-//! A worker's way to the members, as clientv3's: a connection to each endpoint, used in turn.
+//! Client-side load balancing. Like clientv3, it keeps one connection per endpoint and uses them round-robin.
 //!
 //! ```text
-//! Conn, one a worker ──► Pool, shared by clones ──► Line to each endpoint that is there
+//! Conn (one per worker) ──► Pool (shared by clones) ──► one Channel per reachable endpoint
 //! ```
-//! Calls on a line that breaks fail. The next ones go to the other endpoints; where there is none, they wait until one is
-//! back. New lines are made by tasks beside the load: all that a call costs for it is a look at the pool's version.
+//! Calls in flight on a broken connection fail. Later calls use the other endpoints, or wait for one to come back. Background tasks reconnect, so the only cost per call is a check of the pool's version.
 
 use crate::wire::{Duplex, Failure, Line, Rpc, Target, address, frame, single};
 use api::pb::etcdserverpb as pb;
@@ -17,17 +16,17 @@ use std::rc::Rc;
 use std::time::Duration;
 use tokio::sync::{Mutex, Notify};
 
-/// How long a call waits where all endpoints are gone. A server that reads a large database may take most of it.
+/// How long a call waits when no endpoint is reachable. A server that restarts with a large database may need most of this time.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Pause before an endpoint that was not there is tried again; it doubles, up to the greatest one.
+/// Initial delay before redialing an unreachable endpoint. It doubles up to `REDIAL_MAX`.
 const REDIAL: Duration = Duration::from_millis(250);
 const REDIAL_MAX: Duration = Duration::from_secs(2);
 
-/// One worker's handle; clones share the connections.
+/// A worker's handle to the cluster. Clones share the underlying connections.
 #[derive(Clone)]
 pub struct Conn {
     pool: Rc<Pool>,
-    /// The pool's lines as of `version`.
+    /// Cached copy of the pool's connections as of `version`.
     lines: Vec<Line>,
     version: u64,
 }
@@ -39,7 +38,7 @@ impl fmt::Debug for Conn {
 }
 
 impl Conn {
-    /// Connects: returns when the first endpoint is there, or none is.
+    /// Dials all endpoints. Returns as soon as one connects, and fails if all of them fail.
     pub async fn open(target: &Target) -> Result<Conn, Failure> {
         let pool = Rc::new(Pool::new(target));
         target.addresses.iter().for_each(|address| pool.dial(address));
@@ -55,7 +54,7 @@ impl Conn {
         Ok(conn)
     }
 
-    /// Several of them, which begin with different endpoints.
+    /// Opens `count` independent handles that start their round-robin at different endpoints.
     pub async fn open_all(target: &Target, count: usize) -> Result<Vec<Conn>, Failure> {
         let mut conns = Vec::with_capacity(count);
         for number in 0..count {
@@ -66,18 +65,18 @@ impl Conn {
         Ok(conns)
     }
 
-    /// Whether all answers so far came over the same connection, so that none can be older than the one before.
+    /// Returns whether only one connection has ever been used, in which case response revisions must not decrease.
     pub fn is_steady(&self) -> bool {
         self.pool.dialed.get() <= 1
     }
 
-    /// A call with one message each way; the answer's bytes.
+    /// Sends a unary request and returns the encoded response. If the auth token is rejected, logs in again and retries once.
     pub async fn unary(&mut self, rpc: Rpc, framed: Bytes) -> Result<Bytes, Failure> {
         if self.pool.target.login.is_none() {
             return self.attempt(rpc, framed).await;
         }
         match self.attempt(rpc, framed.clone()).await {
-            // Boxed, or every call would have room for a login.
+            // Box the login future, so that it does not enlarge the future of every call.
             Err(refused) if Box::pin(self.logs_in_after(&refused)).await => self.attempt(rpc, framed).await,
             answer => answer,
         }
@@ -87,24 +86,24 @@ impl Conn {
         single(self.ask(rpc, framed).await?).await
     }
 
-    /// Sends the one message of a call.
+    /// Starts a call, sends its only request message, and returns the pending response.
     pub async fn ask(&mut self, rpc: Rpc, framed: Bytes) -> Result<h2::client::ResponseFuture, Failure> {
         let (response, mut body) = self.next_line().await?.start(rpc)?;
         body.send_data(framed, true)?;
         Ok(response)
     }
 
-    /// [`Conn::unary`] with typed messages, for all that is not measured.
+    /// Like [`Conn::unary`], but with typed messages. Used for requests that are not measured.
     pub async fn call<Q: Message, A: Message + Default>(&mut self, rpc: Rpc, request: &Q) -> Result<A, Failure> {
         decode(self.unary(rpc, frame(request)).await?)
     }
 
-    /// Opens a call that goes on.
+    /// Opens a bidirectional streaming call.
     pub async fn stream(&mut self, rpc: Rpc) -> Result<Duplex, Failure> {
         Ok(Duplex::of(self.next_line().await?.start(rpc)?))
     }
 
-    /// The line whose turn it is, with room for a call.
+    /// Returns the next connection in round-robin order, once it can accept another stream.
     async fn next_line(&mut self) -> Result<&mut Line, Failure> {
         loop {
             if self.version != self.pool.version.get() {
@@ -129,7 +128,7 @@ impl Conn {
         Ok(())
     }
 
-    /// A new token for the target's user; `None` where there is no user, or the members ask for none.
+    /// Requests a new auth token. Returns `None` if no user is configured or auth is disabled.
     pub async fn token(&mut self) -> Result<Option<String>, Failure> {
         let Some(login) = self.pool.target.login.clone() else {
             return Ok(None);
@@ -141,13 +140,13 @@ impl Conn {
         }
     }
 
-    /// Sends a new token from now on.
+    /// Authenticates and attaches the new token to all later requests.
     pub async fn log_in(&mut self) -> Result<(), Failure> {
         let token = self.token().await?;
         self.pool.carry(token)
     }
 
-    /// Logs in anew where a call was refused for its token; whether the call is worth another try.
+    /// Logs in again if `failure` is an auth token error. Returns whether the call should be retried.
     pub async fn logs_in_after(&mut self, refused: &Failure) -> bool {
         const REFUSALS: [&str; 3] = [
             "etcdserver: invalid auth token",
@@ -159,7 +158,7 @@ impl Conn {
         }
         let pool = self.pool.clone();
         let _one_at_a_time = pool.logins.lock().await;
-        // Another worker was first.
+        // Skip the login if the pool version changed, because another worker has already refreshed the token.
         self.version != pool.version.get() || self.log_in().await.is_ok()
     }
 }
@@ -168,40 +167,40 @@ fn decode<A: Message + Default>(answer: Bytes) -> Result<A, Failure> {
     A::decode(answer).map_err(|error| Failure::Wrong(error.to_string()))
 }
 
-/// Connects to the endpoints that the members name, again and again (`--auto-sync-interval`).
+/// Periodically updates the endpoints from the cluster's member list (`--auto-sync-interval`).
 async fn follow_members(mut conn: Conn, interval: Duration) {
     loop {
         tokio::time::sleep(interval).await;
         let request = pb::MemberListRequest { linearizable: true };
         let answer: Result<pb::MemberListResponse, Failure> = conn.call(Rpc::MemberList, &request).await;
-        // While nobody answers, the last list holds.
+        // Keep the previous endpoints if MemberList fails.
         if let Ok(list) = answer {
             conn.pool.follow(endpoints(&list.members));
         }
     }
 }
 
-/// Members without a name have not started, and learners answer few calls.
+/// Returns the members' client addresses. Skips members without a name, which have not started, and learners, which reject most RPCs.
 fn endpoints(members: &[pb::Member]) -> Vec<String> {
     let serving = members.iter().filter(|member| !member.name.is_empty() && !member.is_learner);
     serving.flat_map(|member| &member.client_ur_ls).map(|url| address(url)).collect()
 }
 
-/// The connections of one `Conn` and its clones.
+/// The connections shared by a `Conn` and its clones.
 struct Pool {
     target: Target,
-    /// Endpoints that there is a line to, or somebody dialing.
+    /// The endpoints that are connected or being dialed.
     addresses: RefCell<Vec<String>>,
     lines: RefCell<Vec<Line>>,
-    /// Why there is no line to an endpoint.
+    /// The latest dial error of each unreachable endpoint.
     refusals: RefCell<BTreeMap<String, Failure>>,
     token: RefCell<Option<String>>,
     logins: Mutex<()>,
-    /// Grows when `lines` change.
+    /// Incremented whenever `channels` changes.
     version: Cell<u64>,
-    /// The line that had the last call.
+    /// Index of the connection used for the previous call.
     turn: Cell<usize>,
-    /// Lines made so far.
+    /// Number of connections established so far.
     dialed: Cell<u64>,
     changed: Notify,
 }
@@ -222,14 +221,14 @@ impl Pool {
         }
     }
 
-    /// Waits for a line to any endpoint.
+    /// Waits until at least one endpoint is connected.
     async fn connected(&self) {
         while self.lines.borrow().is_empty() {
             self.changed.notified().await;
         }
     }
 
-    /// Waits until every endpoint was tried in vain.
+    /// Waits until dialing has failed for every endpoint, and returns one of the errors.
     async fn refused(&self) -> Failure {
         while !self.addresses.borrow().iter().all(|address| self.refusals.borrow().contains_key(address)) {
             self.changed.notified().await;
@@ -242,7 +241,7 @@ impl Pool {
         first.unwrap_or_else(|| Failure::Transport("no endpoint".to_owned()))
     }
 
-    /// Connects to an endpoint in the background, however often it must be tried.
+    /// Connects to an endpoint in a background task, retrying with exponential backoff.
     fn dial(self: &Rc<Pool>, address: &str) {
         let (pool, address) = (self.clone(), address.to_owned());
         tokio::task::spawn_local(async move {
@@ -251,7 +250,7 @@ impl Pool {
                 let token = pool.token.borrow().clone();
                 match Line::dial(&pool.target, &address, token.as_deref()).await {
                     Ok(mut line) => match line.carry(pool.token.borrow().as_deref()) {
-                        // Somebody may have logged in meanwhile.
+                        // The token was set again, because a worker may have logged in during the dial.
                         Ok(()) => return pool.add(line),
                         Err(failure) => pool.refusals.borrow_mut().insert(address.clone(), failure),
                     },
@@ -264,7 +263,7 @@ impl Pool {
         });
     }
 
-    /// Whether it is an endpoint: the members' list may have changed while somebody dialed.
+    /// Returns whether `address` is still an endpoint. The member list may change during a dial.
     fn wants(&self, address: &str) -> bool {
         self.addresses.borrow().iter().any(|wanted| wanted == address)
     }
@@ -279,13 +278,13 @@ impl Pool {
         self.change();
     }
 
-    /// Handles take the lines anew.
+    /// Increments the pool version, so that handles refresh their cached connections.
     fn change(&self) {
         self.version.set(self.version.get() + 1);
         self.changed.notify_waiters();
     }
 
-    /// A new line instead of one that broke, unless another worker saw it first.
+    /// Removes a broken connection and redials its endpoint, unless another worker has already done so.
     fn replace(self: &Rc<Pool>, broken: &Line) {
         let found = self.lines.borrow().iter().position(|line| line.is(broken));
         if let Some(place) = found {
@@ -302,7 +301,7 @@ impl Pool {
         Ok(())
     }
 
-    /// Drops the lines to all other endpoints and connects to the new ones.
+    /// Replaces the endpoint list, dropping connections to removed endpoints and dialing new ones.
     fn follow(self: &Rc<Pool>, addresses: Vec<String>) {
         let before = self.addresses.replace(addresses.clone());
         if addresses == before {

@@ -1,4 +1,4 @@
-//! Calls outside the measurement: logins, leases, compactions, readiness. Each waits for its answer.
+//! Blocking calls that are not measured, such as logins, compactions and readiness checks.
 
 use crate::conn::Conn;
 use crate::runner::runtime;
@@ -10,12 +10,12 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::task::LocalSet;
 
-/// How long one call may take. A compaction of a million revisions or a defragmentation may take minutes.
+/// Timeout for one call. Compacting a million revisions or defragmenting can take minutes.
 const CALL_TIMEOUT: Duration = Duration::from_secs(600);
-/// Pause between two looks at a server that is starting.
+/// Interval for polling a server that is starting.
 const READY_CHECK: Duration = Duration::from_millis(2);
 
-/// A connection with a runtime of its own.
+/// A blocking client that owns its Tokio runtime.
 pub struct Control {
     runtime: Runtime,
     local: LocalSet,
@@ -29,7 +29,7 @@ impl fmt::Debug for Control {
 }
 
 impl Control {
-    /// Connects.
+    /// Connects to `target`.
     pub fn open(target: &Target) -> Result<Control, Failure> {
         let runtime = runtime().map_err(|error| Failure::Transport(error.to_string()))?;
         let local = LocalSet::new();
@@ -37,38 +37,38 @@ impl Control {
         Ok(Control { runtime, local, conn })
     }
 
-    /// One call.
+    /// Sends a unary request and blocks until the response arrives.
     pub fn call<Q: Message, A: Message + Default>(&mut self, rpc: Rpc, request: &Q) -> Result<A, Failure> {
         let Control { runtime, local, conn } = self;
         let call = async { tokio::time::timeout(CALL_TIMEOUT, conn.call(rpc, request)).await };
-        let late = |_| Failure::Transport(format!("no answer within {CALL_TIMEOUT:?}"));
+        let late = |_| Failure::Transport(format!("no response within {CALL_TIMEOUT:?}"));
         runtime.block_on(local.run_until(call)).map_err(late)?
     }
 
-    /// The current revision, by a linearizable read.
+    /// Returns the current revision, using a linearizable read.
     pub fn revision(&mut self) -> Result<i64, Failure> {
         let request = pb::RangeRequest { key: "foo".into(), count_only: true, ..pb::RangeRequest::default() };
         let answer: pb::RangeResponse = self.call(Rpc::Range, &request)?;
         Ok(answer.header.map_or(0, |header| header.revision))
     }
 
-    /// Discards all revisions below `revision`; returns when they are gone from the disk if `physical`.
+    /// Compacts the history up to `revision`. If `physical` is set, waits until the old revisions are removed from disk.
     pub fn compact(&mut self, revision: i64, physical: bool) -> Result<(), Failure> {
         let request = pb::CompactionRequest { revision, physical };
         self.call::<_, pb::CompactionResponse>(Rpc::Compact, &request).map(|_| ())
     }
 
-    /// What the member says of itself.
+    /// Returns the member's Status response.
     pub fn status(&mut self) -> Result<pb::StatusResponse, Failure> {
         self.call(Rpc::Status, &pb::StatusRequest::default())
     }
 
-    /// Rewrites the database file.
+    /// Defragments the member's backend database.
     pub fn defragment(&mut self) -> Result<(), Failure> {
         self.call::<_, pb::DefragmentResponse>(Rpc::Defragment, &pb::DefragmentRequest::default()).map(|_| ())
     }
 
-    /// Keys there are.
+    /// Returns the total number of keys.
     pub fn count(&mut self) -> Result<i64, Failure> {
         let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..pb::RangeRequest::default() };
         let answer: pb::RangeResponse = self.call(Rpc::Range, &pb::RangeRequest { count_only: true, ..all })?;
@@ -76,7 +76,7 @@ impl Control {
     }
 }
 
-/// Asks until a linearizable read is answered; how long that took from `since`. `alive` says whether to go on.
+/// Polls until a linearizable read succeeds, and returns the time elapsed from `since`. Fails after `timeout` or when `alive` returns `false`.
 pub fn first_read(
     target: &Target,
     since: Instant,
@@ -88,13 +88,13 @@ pub fn first_read(
         match answer {
             Ok(_) => return Ok(since.elapsed()),
             Err(error) if since.elapsed() > patience => return Err(error),
-            Err(error) if !alive() => return Err(Failure::Transport(format!("the server ended: {error}"))),
+            Err(error) if !alive() => return Err(Failure::Transport(format!("the server exited: {error}"))),
             Err(_) => std::thread::sleep(READY_CHECK),
         }
     }
 }
 
-/// Logs in: the token that goes with each request of the target's user.
+/// Authenticates as the target's user and returns the token to send with each request.
 pub fn token(target: &Target) -> Result<Option<String>, Failure> {
     let Control { runtime, local, mut conn } = Control::open(target)?;
     runtime.block_on(local.run_until(conn.token()))

@@ -1,22 +1,22 @@
-//! What the command line gave, as this tool's commands read it: counts and sizes, and times that are not negative.
+//! Typed access to parsed command-line flags, such as counts, sizes and non-negative durations.
 
 use cobra::{Flag, Parsed, Value, parse};
 use std::ffi::OsString;
 use std::time::Duration;
 
-/// `--help`, which every command has.
+/// The `--help` flag, which every command accepts.
 const HELP: &Flag = &Flag::switch("help", "").short('h');
 
-/// A command line that was understood.
+/// A parsed and validated command line.
 #[derive(Clone, Debug)]
 pub struct Given {
     parsed: Parsed,
-    /// What stood outside the flags.
+    /// The positional arguments.
     pub args: Vec<String>,
 }
 
 impl Given {
-    /// Reads words. The error is pflag's text, or that a value is of no use here.
+    /// Parses `argv` against `flags`. Fails with pflag's error text, or if a value is out of range for this tool.
     pub fn read(flags: impl Iterator<Item = &'static Flag>, words: &[String]) -> Result<Given, String> {
         let flags: Vec<&'static Flag> = flags.chain([HELP]).collect();
         let words: Vec<OsString> = words.iter().map(OsString::from).collect();
@@ -26,22 +26,22 @@ impl Given {
         Ok(Given { parsed, args })
     }
 
-    /// `--help` was there.
+    /// Returns whether `--help` was given.
     pub fn asks_for_help(&self) -> bool {
         self.parsed.is_true(HELP.name)
     }
 
-    /// All values of a list.
+    /// Returns all values of a list flag.
     pub fn list(&self, name: &str) -> &[String] {
         self.parsed.list(name)
     }
 
-    /// A text, or the first of a list; empty where nothing was given.
+    /// Returns the value of a string flag or the first value of a list flag, or an empty string if there is none.
     pub fn text(&self, name: &str) -> &str {
         self.list(name).first().map_or_else(|| self.parsed.text(name), String::as_str)
     }
 
-    /// A number.
+    /// Returns the value of an integer flag.
     pub fn int(&self, name: &str) -> i64 {
         match self.parsed.value(name) {
             Some(Value::Uint(n)) => i64::try_from(*n).unwrap_or(i64::MAX),
@@ -49,33 +49,33 @@ impl Given {
         }
     }
 
-    /// A count; negative ones count as 0.
+    /// Returns an integer flag as a `u64`. Negative values become 0.
     pub fn count(&self, name: &str) -> u64 {
         u64::try_from(self.int(name)).unwrap_or_default()
     }
 
-    /// A count of things in memory.
+    /// Returns an integer flag as a `usize`. Negative values become 0.
     pub fn size(&self, name: &str) -> usize {
         usize::try_from(self.int(name)).unwrap_or_default()
     }
 
-    /// A number with a fraction.
+    /// Returns the value of a floating-point flag.
     pub fn float(&self, name: &str) -> f64 {
         self.parsed.float(name)
     }
 
-    /// A switch.
+    /// Returns the value of a boolean flag.
     pub fn is(&self, name: &str) -> bool {
         self.parsed.is_true(name)
     }
 
-    /// A time.
+    /// Returns the value of a duration flag.
     pub fn duration(&self, name: &str) -> Duration {
         go::clamp(self.parsed.nanoseconds(name))
     }
 }
 
-/// No time is negative, and no count of connections or threads takes more than 32 bits.
+/// Rejects negative durations, and unsigned values such as connection or thread counts that do not fit in 32 bits.
 fn check(flag: &Flag, parsed: &Parsed) -> Result<(), String> {
     let refused =
         |value: &str, why: String| Err(format!("invalid argument {value} for \"--{}\" flag: {why}", flag.name));

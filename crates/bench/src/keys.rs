@@ -1,13 +1,13 @@
-//! Keys, values and random numbers of the workloads.
+//! Generates keys, values and random numbers for the workloads.
 
 use bytes::Bytes;
 
-/// Longest varint of a 64-bit number.
+/// Maximum length of a 64-bit varint, in bytes.
 const VARINT_MAX: usize = 10;
 
-/// Builds keys as etcd's `benchmark` does: the number as a signed (zig-zag) varint at the start of a buffer of the key's
-/// size, the rest zero. etcd reuses the buffer, so bytes of a former longer varint stay behind a shorter one; a fresh
-/// encoder clears them, so that a key space of n has exactly n keys.
+/// Encodes a key like etcd's `benchmark` tool: a zigzag varint of the key number, padded with zeros to the key size.
+///
+/// That tool reuses its buffer, so bytes of an earlier, longer varint remain after a shorter one. `KeyEncoder::fresh` clears them, so that a key space of size n has exactly n keys.
 #[derive(Clone, Debug)]
 pub struct KeyEncoder {
     buffer: Vec<u8>,
@@ -15,17 +15,17 @@ pub struct KeyEncoder {
 }
 
 impl KeyEncoder {
-    /// An encoder that leaves old bytes in its buffer, as etcd's does.
+    /// Creates an encoder that leaves stale bytes in its buffer, like etcd's `benchmark` tool.
     pub fn reusing(size: usize) -> KeyEncoder {
         KeyEncoder { buffer: vec![0; size.max(1)], reuse: true }
     }
 
-    /// An encoder that clears its buffer before each key.
+    /// Creates an encoder that clears its buffer before each key.
     pub fn fresh(size: usize) -> KeyEncoder {
         KeyEncoder { buffer: vec![0; size.max(1)], reuse: false }
     }
 
-    /// The key of a number. `None` where the key's size does not hold its varint (Go's tool panics there).
+    /// Returns the key for `number`, or `None` if its varint exceeds the key size (where etcd's `benchmark` tool panics).
     pub fn key(&mut self, number: i64) -> Option<&[u8]> {
         let (varint, len) = varint(number);
         if !self.reuse {
@@ -36,7 +36,7 @@ impl KeyEncoder {
     }
 }
 
-/// Whether every number below `space` fits into keys of `size` bytes.
+/// Returns whether every key number below `space` fits in keys of `size` bytes.
 pub fn fits(size: usize, space: u64) -> bool {
     let last = i64::try_from(space.saturating_sub(1)).unwrap_or(i64::MAX);
     varint(last).1 <= size
@@ -55,23 +55,23 @@ fn varint(number: i64) -> ([u8; VARINT_MAX], usize) {
     (bytes, len + 1)
 }
 
-/// splitmix64: a number a call, from a seed, the same in every run.
+/// A SplitMix64 pseudorandom number generator.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// One that nobody else has: neither other workers, nor other runs, nor processes beside this one.
+    /// Creates a randomly seeded generator, so that workers, runs and processes all use different sequences.
     pub fn own() -> Random {
         use std::hash::{BuildHasher as _, Hasher as _, RandomState};
         Random::new(RandomState::new().build_hasher().finish())
     }
 
-    /// A sequence of its own for each seed.
+    /// Creates a generator whose sequence is determined by `seed`.
     pub fn new(seed: u64) -> Random {
         Random(seed.wrapping_mul(0xA076_1D64_78BD_642F) ^ 0x9E37_79B9_7F4A_7C15)
     }
 
-    /// The next number.
+    /// Returns the next random 64-bit number.
     pub fn draw(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut z = self.0;
@@ -80,17 +80,17 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`; 0 where it is 0.
+    /// Returns a random number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.draw()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// A number in 0..1.
+    /// Returns a random number in `[0, 1)`.
     pub fn unit(&mut self) -> f64 {
         (self.draw() >> 11) as f64 / (1u64 << 53) as f64
     }
 
-    /// `len` random bytes.
+    /// Returns `len` random bytes.
     pub fn bytes(&mut self, len: usize) -> Bytes {
         let mut bytes = Vec::with_capacity(len + 8);
         while bytes.len() < len {

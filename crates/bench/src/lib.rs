@@ -1,4 +1,4 @@
-//! The load tool: etcd's `benchmark` workloads and reports, side-by-side tables of two servers, and the floors they stand on.
+//! A load generator with the workloads and reports of etcd's `benchmark` tool. It can also compare two servers side by side and measure *floors*: the cost of HTTP/2, gRPC and group commit alone, without any etcd logic.
 //!
 //! ```text
 //! commands ──► runner ── load threads: pacer → workloads → conn → wire ──► members
@@ -6,11 +6,14 @@
 //!     ├─► compare: starts the servers itself, alternating, one at a time; rows, medians, ratios
 //!     └─► floors: bare HTTP/2, bare gRPC, bare group commit
 //! ```
-//! Rules: the tool costs less CPU a request than the server (`wire`, `skim`); every answer is checked and every error
-//! counted; in an open loop times count from when a request was due.
+//! Design rules:
+//!
+//! * The tool uses less CPU per request than the server (see `wire` and `skim`).
+//! * Every response is validated and every error is counted.
+//! * In open-loop mode, latency is measured from a request's scheduled send time.
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe"))]
 
-/// Like `print!`, but a closed pipe ends the process by SIGPIPE, and any other failure with exit code 1.
+/// Like `print!`, but terminates the process with SIGPIPE on a closed pipe, and with exit code 1 on any other write error.
 macro_rules! out {
     ($($arguments:tt)*) => {
         if cobra::print(format!($($arguments)*)).is_err() {
@@ -20,17 +23,17 @@ macro_rules! out {
     };
 }
 
-/// Like `println!`; see `out!`.
+/// Like `println!`, but handles write errors as `out!` does.
 macro_rules! outln {
     ($($arguments:tt)*) => { out!("{}\n", format_args!($($arguments)*)) };
 }
 
-/// Like `eprint!`, but a closed pipe ends the process by SIGPIPE.
+/// Like `eprint!`, but terminates the process with SIGPIPE on a closed pipe.
 macro_rules! err {
     ($($arguments:tt)*) => { cobra::tell_bare(format!($($arguments)*)) };
 }
 
-/// Like `eprintln!`; see `err!`.
+/// Like `eprintln!`, but handles write errors as `err!` does.
 macro_rules! errln {
     ($($arguments:tt)*) => { cobra::tell(format!($($arguments)*)) };
 }

@@ -2,13 +2,12 @@
 
 use std::process::ExitCode;
 
-// As our server: what the tool itself costs must stay small.
+// Use jemalloc, like the server, to keep the load generator's own overhead low.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Unlike our server it keeps what it has freed: the thread that gives memory back would take the measured requests' processor,
-/// and getting it again was half of what a watch event cost.
-// SAFETY: jemalloc declares this name as a weak `const char *` for programs to define, and the text ends with a zero.
+/// jemalloc options. Unlike the server, this tool never returns freed memory to the OS. A purging thread would compete with the measured requests for CPU, and reacquiring the memory would double the cost of a watch event.
+// SAFETY: jemalloc declares this symbol as a weak `const char *` for programs to override, and the string is NUL-terminated.
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static ALLOCATOR_OPTIONS: &[u8; 63] = b"background_thread:false,dirty_decay_ms:-1,oversize_threshold:0\0";
 

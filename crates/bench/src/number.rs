@@ -1,11 +1,11 @@
-//! Numbers as Go's `fmt` prints them: the report's layout is etcd's to the letter.
+//! Formats numbers like Go's `fmt` package, so that reports match etcd's `benchmark` tool exactly.
 
-/// `%4.4f`, or `%g` where `precise` is asked for.
+/// Formats `value` like Go's `%4.4f`, or like `%g` if `precise` is set.
 pub fn float(value: f64, precise: bool) -> String {
     if precise { shortest(value) } else { format!("{value:.4}") }
 }
 
-/// Go's `%g`: the fewest digits that read back; an exponent below 1e-4 and from 1e6 on.
+/// Formats `value` like Go's `%g`: the fewest digits that round-trip, with an exponent for values below 1e-4 or from 1e6 up.
 pub fn shortest(value: f64) -> String {
     let scientific = format!("{value:e}");
     let Some((digits, exponent)) = scientific.split_once('e') else {

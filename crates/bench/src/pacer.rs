@@ -1,11 +1,10 @@
-//! When requests go out.
+//! Controls when requests are sent.
 //!
-//! *Closed loop*: a worker sends its next request when the last is answered; a rate, if there is one, is a token bucket
-//! with a burst (etcd's tool: 1). *Open loop*: request k of a rate r is due at start + k/r, whatever the server does; a
-//! worker that is late takes the oldest due request, and its response time counts from the time it was due. So a stall of
-//! the server shows in every request that it delayed (no coordinated omission).
+//! *Closed loop*: a worker sends its next request after the previous response. An optional rate limit is a token bucket (etcd's `benchmark` tool uses a burst of 1).
 //!
-//! tokio's timers have steps of a millisecond, as long as a whole put; a ticker sleeps on a timerfd instead.
+//! *Open loop*: at rate r, request k is due at start + k/r, regardless of the server's speed. A late worker takes the oldest due request, and latency is measured from its due time. A server stall therefore shows in every request that it delays, which avoids coordinated omission.
+//!
+//! The pacer sleeps on a timerfd, because the 1 ms resolution of Tokio's timers is as long as an entire put.
 
 use rustix::fd::OwnedFd;
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
@@ -16,24 +15,24 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// Permits given at once at most; a ticker that slept too long gives the rest in its next turn.
+/// Maximum number of permits released per tick. After a long delay, the rest are released on later ticks.
 const GRANT_MAX: u64 = 1 << 16;
-/// How often a ticker whose time is over looks whether all is sent.
+/// Interval for checking, at the end of a run, whether all due requests have been sent.
 const BACKLOG_CHECK: Duration = Duration::from_millis(1);
 
-/// How one load thread's requests are spaced.
+/// The rate control for one load thread's requests.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Pace {
-    /// As fast as answers come.
+    /// No rate limit. Each worker sends its next request as soon as it has a response.
     Unlimited,
-    /// At most `rate` a second, but for `burst` at the start and after a pause; response times count from the sending.
+    /// A token bucket that allows `rate` requests per second and bursts of `burst`. Latency is measured from the actual send time.
     Bucket { rate: f64, burst: u64 },
-    /// Exactly `rate` a second; response times count from when a request was due.
+    /// Exactly `rate` requests per second. Latency is measured from the scheduled send time.
     Open { rate: f64 },
 }
 
 impl Pace {
-    /// This pace shared by `threads`.
+    /// Returns the per-thread pacing when `threads` threads share this rate.
     pub fn shared_by(self, threads: usize) -> Pace {
         let share = |rate: f64| rate / threads.max(1) as f64;
         match self {
@@ -51,7 +50,7 @@ impl Pace {
     }
 }
 
-/// Hands out turns to the workers of one thread.
+/// Issues send permits to the workers of one load thread.
 #[derive(Debug)]
 pub struct Pacer {
     pace: Pace,
@@ -62,15 +61,15 @@ pub struct Pacer {
 }
 
 impl Pacer {
-    /// A pacer whose first request is due at `start`.
+    /// Creates a pacer whose first request is due at `start`.
     pub fn new(pace: Pace, start: Instant) -> Pacer {
-        // A bucket is full at the start (Go's `rate.NewLimiter`): the first tick gives its last turn.
+        // The token bucket starts full, as with Go's `rate.NewLimiter`. The first tick adds its last token.
         let given = if let Pace::Bucket { burst, .. } = pace { burst.saturating_sub(1) } else { 0 };
         let turns = Semaphore::new(given as usize);
         Pacer { pace, start, turns, taken: Cell::new(0), given: Cell::new(given) }
     }
 
-    /// Waits for a turn and says from when its response time counts; `None` when no more come.
+    /// Waits for a send permit and returns the instant from which latency is measured. Returns `None` when the run is over.
     pub async fn turn(&self) -> Option<Instant> {
         if self.pace == Pace::Unlimited {
             return (!self.turns.is_closed()).then(Instant::now);
@@ -84,7 +83,7 @@ impl Pacer {
         })
     }
 
-    /// When request `number` is due.
+    /// Returns the scheduled send time of request `number`.
     pub fn due(&self, number: u64) -> Instant {
         match self.pace.rate() {
             Some(rate) => self.start + Duration::from_secs_f64(number as f64 / rate),
@@ -92,7 +91,7 @@ impl Pacer {
         }
     }
 
-    /// Gives turns until `end`, for ever without one. To be run beside the workers.
+    /// Releases permits until `end`, or forever if it is `None`. Must be polled concurrently with the workers.
     pub async fn tick(&self, alarm: &mut Alarm, end: Option<Instant>) {
         let Some(rate) = self.pace.rate() else {
             if let Some(end) = end {
@@ -105,7 +104,7 @@ impl Pacer {
         let mut next = self.start;
         loop {
             if let Some(end) = end.filter(|end| next >= *end) {
-                // Who waits for a bucket's last turn still has to take it.
+                // Give a waiting worker time to take the bucket's last permit before the semaphore closes.
                 if let Pace::Bucket { .. } = self.pace {
                     alarm.sleep_until(end).await;
                 }
@@ -120,7 +119,7 @@ impl Pacer {
         }
     }
 
-    /// Releases all turns that are due; when the next one is.
+    /// Releases a permit for each request that is due, and returns the next due time.
     fn release_due(&self, end: Option<Instant>) -> Instant {
         let now = Instant::now();
         let mut released = 0;
@@ -134,7 +133,7 @@ impl Pacer {
         next
     }
 
-    /// One turn more, unless `burst` wait already: what was not used is lost. When the next one comes.
+    /// Adds the tokens that have accrued, up to the bucket's capacity `burst`, and returns when the next one is due.
     fn refill(&self, due: Instant, interval: Duration, burst: u64) -> Instant {
         let mut next = due;
         let now = Instant::now();
@@ -150,12 +149,12 @@ impl Pacer {
         next
     }
 
-    /// Nobody gets a turn any more.
+    /// Stops issuing permits immediately.
     pub fn close(&self) {
         self.turns.close();
     }
 
-    /// Gives no more turns. Requests that became due are sent first, however late.
+    /// Waits until all requests that are already due have been sent, however late, and then stops issuing permits.
     pub async fn finish(&self) {
         while self.backlog() > 0 {
             tokio::time::sleep(BACKLOG_CHECK).await;
@@ -163,7 +162,7 @@ impl Pacer {
         self.close();
     }
 
-    /// Requests that became due and were not sent yet.
+    /// Returns the number of open-loop requests that are due but not yet sent.
     pub fn backlog(&self) -> u64 {
         match self.pace {
             Pace::Open { .. } => self.given.get().saturating_sub(self.taken.get()),
@@ -172,17 +171,17 @@ impl Pacer {
     }
 }
 
-/// A timer finer than tokio's.
+/// A timer that can have a finer resolution than Tokio's 1 ms.
 #[derive(Debug)]
 pub enum Alarm {
-    /// tokio's own, for tests in paused time.
+    /// Tokio's timer, for tests that use paused time.
     Tokio,
-    /// The kernel's.
+    /// A Linux timerfd.
     Timer(AsyncFd<OwnedFd>),
 }
 
 impl Alarm {
-    /// A timerfd on the current runtime.
+    /// Creates a timerfd and registers it with the current runtime.
     pub fn precise() -> io::Result<Alarm> {
         let flags = TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC;
         let fd = rustix::time::timerfd_create(TimerfdClockId::Monotonic, flags)?;
@@ -191,7 +190,7 @@ impl Alarm {
         Ok(Alarm::Timer(fd))
     }
 
-    /// Returns at `when`, at once if that is past.
+    /// Sleeps until `when`, or only yields if that time has passed.
     pub async fn sleep_until(&mut self, when: Instant) {
         let Alarm::Timer(fd) = self else {
             return tokio::time::sleep_until(when).await;
@@ -242,11 +241,11 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_open_loop_counts_from_when_a_request_was_due() {
-        // 100 a second for half a second, by one worker that needs 30 ms: it falls behind, and that is what is measured.
+        // One worker that needs 30 ms per request cannot keep up with 100 per second. The measured latency must include that delay.
         let ms = Duration::from_millis;
         let run = turns_of(Pace::Open { rate: 100.0 }, ms(500), ms(30));
         let turns = LocalSet::new().run_until(run).await;
-        assert_eq!(turns.len(), 50, "every due request is sent");
+        assert_eq!(turns.len(), 50, "every due request should be sent");
         for (number, (due, sent)) in turns.iter().enumerate() {
             assert_eq!(*due, ms(10) * number as u32);
             assert_eq!(*sent, ms(30) * number as u32);
@@ -267,7 +266,7 @@ mod tests {
         let run = turns_of(Pace::Bucket { rate: 100.0, burst: 1 }, ms(300), ms(30));
         let turns = LocalSet::new().run_until(run).await;
         assert!((9..=11).contains(&turns.len()), "{turns:?}");
-        assert!(turns.iter().all(|(from, sent)| from == sent), "times count from the sending");
+        assert!(turns.iter().all(|(from, sent)| from == sent), "latency should be measured from the send time");
     }
 
     #[tokio::test(start_paused = true)]

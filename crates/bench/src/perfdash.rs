@@ -1,4 +1,4 @@
-//! The JSON file of `--report-perfdash`.
+//! Writes the JSON report for `--report-perfdash`.
 
 use crate::samples::Samples;
 use serde_json::json;
@@ -6,7 +6,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Writes `$ARTIFACTS` (default `_artifacts`)`/EtcdAPI_benchmark_<op>_<RFC 3339 UTC>.json`.
+/// Writes `EtcdAPI_benchmark_<operation>_<RFC 3339 time>.json` in `$ARTIFACTS` (default `_artifacts`) and returns its path.
 pub fn write(operation: &str, samples: &Samples) -> io::Result<PathBuf> {
     let folder = std::env::var_os("ARTIFACTS").map_or_else(|| PathBuf::from("_artifacts"), PathBuf::from);
     std::fs::create_dir_all(&folder)?;
@@ -32,7 +32,7 @@ fn millis(seconds: f64) -> f64 {
     (seconds * 1e7).round() / 1e4
 }
 
-/// A second of the Unix era as `2026-11-21T11:19:08Z` (civil-from-days, proleptic Gregorian).
+/// Formats a Unix timestamp like `2026-11-21T11:19:08Z`, using the civil-from-days algorithm for the proleptic Gregorian calendar.
 fn rfc3339(unix: u64) -> String {
     let (days, second) = (unix / 86_400 + 719_468, unix % 86_400);
     let (era, day_of_era) = (days / 146_097, days % 146_097);

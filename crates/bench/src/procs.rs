@@ -1,4 +1,4 @@
-//! What a process costs: CPU time and memory, from `/proc`.
+//! Reads the CPU time and memory usage of processes from `/proc`.
 
 use std::io;
 use std::time::Duration;
@@ -6,37 +6,37 @@ use std::time::Duration;
 /// CPU time and memory of a process, or of several together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// User and system time of all threads, ended ones too; in steps of a clock tick, 10 ms.
+    /// User and system time of all threads, including exited ones. The resolution is one clock tick (10 ms).
     pub cpu: Duration,
-    /// Bytes of anonymous memory in RAM: heaps and stacks.
+    /// Resident anonymous memory (heaps and stacks), in bytes.
     pub rss_anon: u64,
-    /// Bytes in RAM, mapped files too.
+    /// Resident memory including mapped files, in bytes.
     pub vm_rss: u64,
-    /// The most bytes in RAM so far.
+    /// Peak resident memory, in bytes.
     pub vm_hwm: u64,
 }
 
 impl Usage {
-    /// Of one process now.
+    /// Reads the current resource usage of process `pid`.
     pub fn of(pid: u32) -> io::Result<Usage> {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
         let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
-        let wrong = || io::Error::new(io::ErrorKind::InvalidData, format!("/proc/{pid} is not readable"));
+        let wrong = || io::Error::new(io::ErrorKind::InvalidData, format!("failed to parse /proc/{pid}"));
         let ticks = cpu_ticks(&stat).ok_or_else(wrong)?;
         if has_ended(&stat) {
-            return Err(io::Error::other(format!("process {pid} has ended")));
+            return Err(io::Error::other(format!("process {pid} has exited")));
         }
         let mut usage = memory(&status).ok_or_else(wrong)?;
         usage.cpu = of_ticks(ticks);
         Ok(usage)
     }
 
-    /// What several processes had used before, and have now; `None` where one of them is gone.
+    /// Returns `before` and the current total usage of `pids`, or `None` if one of the processes has exited.
     pub fn since(before: Option<Usage>, pids: &[u32]) -> Option<[Usage; 2]> {
         Some([before?, Usage::of_all(pids).ok()?])
     }
 
-    /// Of several processes together.
+    /// Reads the current resource usage summed over `pids`.
     pub fn of_all(pids: &[u32]) -> io::Result<Usage> {
         pids.iter().map(|pid| Usage::of(*pid)).try_fold(Usage::default(), |sum, usage| {
             let usage = usage?;
@@ -50,18 +50,18 @@ impl Usage {
     }
 }
 
-/// CPU time of this process, to the nanosecond.
+/// Returns the CPU time of this process, with nanosecond resolution.
 pub fn own_cpu() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::ProcessCPUTime);
     Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or_default())
 }
 
-/// Time for which this machine's processors had work and its host ran others; `None` where the kernel does not tell.
+/// Returns the total CPU steal time, during which the hypervisor ran other guests, or `None` if the kernel does not report it.
 pub fn stolen() -> Option<Duration> {
     stolen_ticks(&std::fs::read_to_string("/proc/stat").ok()?).map(of_ticks)
 }
 
-/// The eighth number behind `cpu` (proc_stat(5)).
+/// Parses the steal time from `/proc/stat`. It is the eighth number on the `cpu` line (proc_stat(5)).
 fn stolen_ticks(stat: &str) -> Option<u64> {
     stat.lines().next()?.split_ascii_whitespace().nth(8)?.parse().ok()
 }
@@ -70,22 +70,22 @@ fn of_ticks(ticks: u64) -> Duration {
     Duration::from_secs_f64(ticks as f64 / rustix::param::clock_ticks_per_second().max(1) as f64)
 }
 
-/// Whether nothing is left of it but its exit code, which nobody has taken yet.
+/// Returns whether a `/proc/<pid>/stat` line describes a zombie or dead process.
 fn has_ended(stat: &str) -> bool {
     stat.rsplit_once(')').is_some_and(|(_, state)| state.trim_start().starts_with(['Z', 'X']))
 }
 
-/// utime + stime of a `stat` line; the name in parentheses may hold blanks and parentheses.
+/// Parses utime + stime from a `/proc/<pid>/stat` line. The command name in parentheses may itself contain spaces and parentheses.
 fn cpu_ticks(stat: &str) -> Option<u64> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name.split_ascii_whitespace();
-    // State is field 3 of proc(5), utime 14, stime 15.
+    // In proc(5), the state is field 3, utime is field 14, and stime is field 15.
     let utime: u64 = fields.nth(11)?.parse().ok()?;
     let stime: u64 = fields.next()?.parse().ok()?;
     Some(utime + stime)
 }
 
-/// The memory lines of a `status` file. A kernel thread or a zombie has none: zero.
+/// Parses the memory fields of `/proc/<pid>/status`. Missing fields, as for kernel threads and zombies, count as zero.
 fn memory(status: &str) -> Option<Usage> {
     let bytes = |name: &str| -> Option<u64> {
         let Some(line) = status.lines().find(|line| line.split(':').next() == Some(name)) else {

@@ -1,4 +1,4 @@
-//! How far a load is: one line on stderr at its end, and where that is a terminal the same line meanwhile.
+//! A progress bar on stderr. It is printed at the end of a run, and also updated live if stderr is a terminal.
 
 use std::io::IsTerminal;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 const REDRAW: Duration = Duration::from_millis(200);
 const WIDTH: usize = 40;
-/// To the line's start, and what stands there away.
+/// Escape sequence that moves to the start of the line and clears it.
 const CLEAR: &str = "\r\x1b[K";
 
-/// Runs a load that counts in `seen` how much of `total` is done.
+/// Runs `load` while drawing a progress bar for `counter`, which `load` increments up to `total`.
 pub fn during<T>(total: Option<u64>, seen: &AtomicU64, load: impl FnOnce() -> T) -> T {
     if !std::io::stderr().is_terminal() {
         return load();
@@ -33,7 +33,7 @@ fn draw(total: Option<u64>, seen: &AtomicU64, ended: &Receiver<()>) {
     err!("{CLEAR}");
 }
 
-/// etcd's bar. Without a total only the count and the rate are known.
+/// Formats a progress bar like etcd's `benchmark` tool. Without a total, shows only the count and the rate.
 pub fn line(count: u64, total: Option<u64>, rate: f64) -> String {
     let Some(total) = total else {
         return format!("{count} {rate:.0} p/s");

@@ -1,7 +1,6 @@
-//! A password, asked for without showing what is typed.
+//! Prompts for a password without echoing it.
 //!
-//! The terminal gives each key at once and does nothing by itself. So Ctrl-C is a key like any other, and nothing can end
-//! the program while the terminal shows nothing.
+//! Line editing and signal keys are disabled while reading. Ctrl-C arrives as ordinary input, so it cannot kill the process and leave echo turned off.
 
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr};
 use std::io::{self, BufRead, Write};
@@ -11,7 +10,7 @@ const END: u8 = 4;
 const BACKSPACE: u8 = 8;
 const DELETE: u8 = 127;
 
-/// Asks on stderr and reads a line of standard input.
+/// Prints a prompt to stderr and reads a password from stdin.
 pub fn password() -> io::Result<String> {
     err!("Password: ");
     io::stderr().flush()?;
@@ -23,11 +22,11 @@ pub fn password() -> io::Result<String> {
     line
 }
 
-/// A terminal that shows nothing, until this is dropped.
+/// A guard that disables terminal echo until it is dropped.
 struct Hidden(Termios);
 
 impl Hidden {
-    /// `None` where standard input is no terminal.
+    /// Disables echo. Returns `None` if stdin is not a terminal.
     fn new() -> Option<Hidden> {
         let before = tcgetattr(io::stdin()).ok()?;
         let mut modes = before.clone();
@@ -41,19 +40,19 @@ impl Hidden {
 
 impl Drop for Hidden {
     fn drop(&mut self) {
-        // It was possible a moment ago.
+        // Ignore errors, because the same call succeeded when echo was disabled.
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.0);
     }
 }
 
-/// What stands before the end of the line, when the keys that correct have done their work.
+/// Reads one line of input, handling Backspace, Ctrl-C and Ctrl-D.
 fn typed(input: impl BufRead) -> io::Result<String> {
     let mut line = Vec::new();
     for key in input.bytes() {
         match key? {
             b'\r' | b'\n' | END => break,
             INTERRUPT => return Err(io::Error::other("interrupted")),
-            // A letter of several bytes goes as a whole.
+            // Erase all bytes of a multi-byte UTF-8 character.
             BACKSPACE | DELETE => while line.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {},
             key => line.push(key),
         }

@@ -1,4 +1,4 @@
-//! The report of etcd's `benchmark`, byte for byte (reference/benchmark.md, section 2).
+//! Formats reports byte for byte like etcd's `benchmark` tool (pkg/report/report.go).
 
 use crate::number;
 use crate::samples::{Distribution, Samples, Second};
@@ -6,31 +6,31 @@ use std::fmt::Write;
 use std::time::Duration;
 
 const PERCENTILES: [f64; 8] = [10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.9];
-/// Steps between the fastest and the slowest.
+/// Number of histogram intervals between the lowest and the highest latency.
 const STEPS: usize = 10;
-/// Bar characters of the fullest line.
+/// Length of the longest histogram bar, in characters.
 const BAR_MAX: u64 = 40;
 const BAR: &str = "∎";
 
-/// What the text is made of.
+/// The samples and formatting options of a report.
 #[derive(Clone, Copy, Debug)]
 pub struct Report<'a> {
     pub samples: &'a Samples,
     /// Wall time from the start of collection to its end.
     pub total: Duration,
-    /// `%g` instead of `%4.4f`.
+    /// Whether to format numbers with Go's `%g` instead of `%4.4f`.
     pub precise: bool,
-    /// Operations a request stands for in the rate (`mvcc put --txn`); else 1.
+    /// Number of operations that each request counts as in the rate. It is 1 except for `mvcc put --txn`.
     pub weight: f64,
 }
 
 impl<'a> Report<'a> {
-    /// A report whose requests count once.
+    /// Creates a report in which each request counts as one operation.
     pub fn new(samples: &'a Samples, total: Duration, precise: bool) -> Report<'a> {
         Report { samples, total, precise, weight: 1.0 }
     }
 
-    /// The whole text; it begins with an empty line and ends with one newline.
+    /// Formats the report. The text starts with an empty line and ends with a newline.
     pub fn text(&self) -> String {
         let mut text = String::new();
         if !self.samples.is_empty() {

@@ -1,4 +1,4 @@
-//! Runs a workload: load threads, each a single-threaded runtime with its own connections and workers.
+//! Runs a workload on load threads. Each thread has a single-threaded runtime and its own connections and workers.
 
 use crate::conn::Conn;
 use crate::pacer::{Alarm, Pace, Pacer};
@@ -14,81 +14,80 @@ use std::time::Duration;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::Instant;
 
-/// How long answers and requests that are late may still take when the run's time is over; and, where no time ends it, how long
-/// nothing may be answered.
+/// How long outstanding and overdue requests may take after a timed run ends. A run without a duration is aborted after this long without any response.
 const GRACE: Duration = Duration::from_secs(60);
-/// How often a run whose end others tell looks whether they did.
+/// Interval for polling the external stop flag.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// How much load, and where to.
+/// The parameters of a run: endpoints, concurrency, rate and stop conditions.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub target: Target,
-    /// Connections; each goes to all endpoints of the target.
+    /// Number of logical connections. Each one connects to all endpoints of the target.
     pub conns: usize,
-    /// Workers; worker i uses connection i mod conns.
+    /// Number of workers. Worker `i` uses connection `i % conns`.
     pub clients: usize,
-    /// Load threads.
+    /// Number of load threads.
     pub threads: usize,
-    /// Requests; without one the time alone ends the run.
+    /// Total number of requests, or `None` to limit the run by time only.
     pub total: Option<u64>,
     pub duration: Option<Duration>,
-    /// Ends the run before its duration does, when it is true.
+    /// A flag that ends the run early when it is set.
     pub over: Option<Arc<AtomicBool>>,
     pub pace: Pace,
-    /// Keeps one row a second.
+    /// Whether to record per-second statistics.
     pub sample: bool,
-    /// Processes whose CPU time and memory belong to the outcome.
+    /// IDs of the server processes whose CPU time and memory are measured.
     pub servers: Vec<u32>,
 }
 
-/// One kind of load.
+/// A benchmark workload, which defines the requests to send and how to validate the responses.
 #[expect(async_fn_in_trait, reason = "workers never leave their thread")]
 pub trait Workload: Send + Sync + 'static {
-    /// What a worker keeps between requests.
+    /// The state that each worker keeps between requests.
     type Worker: 'static;
 
-    /// Reports this workload has.
+    /// Returns the number of separately reported sample series, for example one for reads and one for writes.
     fn lanes(&self) -> usize {
         1
     }
 
-    /// Makes a worker ready; not measured.
+    /// Creates the state of worker `id`. This is not measured.
     async fn prepare(&self, id: usize, conn: &mut Conn) -> Result<Self::Worker, Failure>;
 
-    /// Sends request number `sequence` and checks the answer; says which report it belongs to.
+    /// Sends request number `sequence` and validates the response. Returns the index of the sample series and the result.
     async fn once(&self, worker: &mut Self::Worker, conn: &mut Conn, sequence: u64) -> (usize, Result<(), Failure>);
 
-    /// Takes back what a worker left on the server; counts as part of the run, as in etcd's tool.
+    /// Cleans up the worker's state on the server. This counts toward the run time, as in etcd's `benchmark` tool.
     async fn finish(&self, _worker: Self::Worker, _conn: &mut Conn) {}
 }
 
-/// What a run measured.
+/// The measurements of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
+    /// The samples of each series that the workload reports separately.
     pub lanes: Vec<Samples>,
-    /// From the first request to the last answer.
+    /// Time from the first request to the last response.
     pub elapsed: Duration,
-    /// CPU time this process used meanwhile.
+    /// CPU time that the load generator used during the run.
     pub own_cpu: Duration,
-    /// What the servers had used when the first request was sent, and behind the last answer: making connections and workers
-    /// ready is no part of it. `None` where one of them is gone.
+    /// Resource usage of the servers before the first request and after the last response, which excludes connection and worker setup. `None` if a server has exited.
     pub servers: Option<[Usage; 2]>,
 }
 
 impl Outcome {
-    /// Requests that succeeded.
+    /// Returns the number of successful requests.
     pub fn done(&self) -> u64 {
         self.lanes.iter().map(Samples::len).sum()
     }
 
-    /// Requests that failed.
+    /// Returns the number of failed requests.
     pub fn failed(&self) -> u64 {
         self.lanes.iter().map(Samples::failed).sum()
     }
 }
 
-/// What all load threads share.
+/// State shared by all load threads.
 struct Shared<W> {
     plan: Plan,
     workload: Arc<W>,
@@ -97,12 +96,12 @@ struct Shared<W> {
     threads: usize,
 }
 
-/// Runs `workload` to its end.
+/// Runs `workload` to completion according to `plan`.
 pub fn run<W: Workload>(plan: &Plan, workload: &Arc<W>) -> io::Result<Outcome> {
     run_seen(plan, workload, &Arc::default())
 }
 
-/// [`run`], which counts in `issued`, from 0 on, the requests it has sent: others may look on.
+/// Like [`run`], but counts the requests sent in `issued` so that other threads can observe progress. `issued` must start at 0.
 pub fn run_seen<W: Workload>(plan: &Plan, workload: &Arc<W>, issued: &Arc<AtomicU64>) -> io::Result<Outcome> {
     let threads = plan.threads.clamp(1, plan.conns.max(1));
     let (issued, ready) = (issued.clone(), Barrier::new(threads));
@@ -125,14 +124,14 @@ pub fn run_seen<W: Workload>(plan: &Plan, workload: &Arc<W>, issued: &Arc<Atomic
     Ok(outcome)
 }
 
-/// What one thread measured.
+/// The measurements of one load thread.
 struct Part {
     lanes: Vec<Samples>,
     start: Instant,
     end: Instant,
     cpu_before: Duration,
     cpu_after: Duration,
-    /// Of the thread that looked for all.
+    /// Server resource usage at the start of the run. Only one thread reads it.
     servers_before: Option<Usage>,
 }
 
@@ -151,7 +150,7 @@ fn join(parts: Vec<Part>, lanes: usize) -> Outcome {
     Outcome { lanes: all, elapsed, own_cpu: after.saturating_sub(before), servers: None }
 }
 
-/// A runtime for one load thread.
+/// Builds the single-threaded Tokio runtime for one load thread.
 pub fn runtime() -> io::Result<tokio::runtime::Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().build()
 }
@@ -162,7 +161,7 @@ fn load_thread<W: Workload>(shared: &Arc<Shared<W>>, thread: usize) -> io::Resul
         let workers = runtime.block_on(local.run_until(prepare(shared, thread)))?;
         Ok((runtime, local, workers))
     });
-    // All threads start together, and none waits for one that failed.
+    // Start all threads together. A thread whose setup failed also reaches the barrier, so that the others do not hang.
     let looks = shared.ready.wait().is_leader();
     let (runtime, local, workers) = prepared?;
     let servers_before = if looks { Usage::of_all(&shared.plan.servers).ok() } else { None };
@@ -172,7 +171,7 @@ fn load_thread<W: Workload>(shared: &Arc<Shared<W>>, thread: usize) -> io::Resul
 
 type Ready<W> = Vec<(<W as Workload>::Worker, Conn)>;
 
-/// Opens this thread's connections and makes its workers ready.
+/// Opens this thread's connections and creates its workers.
 async fn prepare<W: Workload>(shared: &Shared<W>, thread: usize) -> io::Result<Ready<W>> {
     let plan = &shared.plan;
     let mine = (thread..plan.conns.max(1)).step_by(shared.threads).count();
@@ -190,7 +189,7 @@ async fn prepare<W: Workload>(shared: &Shared<W>, thread: usize) -> io::Result<R
     Ok(workers)
 }
 
-/// A failed call as an error of this process.
+/// Converts a failed call into an `io::Error`.
 pub fn refused(failure: Failure) -> io::Error {
     io::Error::other(failure.to_string())
 }
@@ -199,7 +198,7 @@ async fn drive<W: Workload>(shared: &Arc<Shared<W>>, workers: Ready<W>, thread: 
     let plan = &shared.plan;
     let mut alarm = Alarm::precise()?;
     let (cpu_before, start) = (procs::own_cpu(), Instant::now());
-    // Each thread's requests are due between those of the others.
+    // Offset each thread's schedule, so that the requests of all threads are evenly interleaved.
     let offset = if let Pace::Open { rate } = plan.pace { thread as f64 / rate } else { 0.0 };
     let pacer = Rc::new(Pacer::new(plan.pace.shared_by(shared.threads), start + Duration::from_secs_f64(offset)));
     let record = Rc::new(Record::new(plan.sample, shared.workload.lanes()));
@@ -214,13 +213,13 @@ async fn drive<W: Workload>(shared: &Arc<Shared<W>>, workers: Ready<W>, thread: 
     tasks.shutdown().await;
     let mut lanes = record.lanes.take();
     if let Some(lane) = lanes.first_mut().filter(|_| !answered) {
-        lane.fail_many("no answer when the run was over".to_owned(), outstanding);
-        lane.fail_many("due, but not sent when the run was over".to_owned(), pacer.backlog());
+        lane.fail_many("no response before the end of the run".to_owned(), outstanding);
+        lane.fail_many("request was due but not sent before the end of the run".to_owned(), pacer.backlog());
     }
     Ok(Part { lanes, start, end, cpu_before, cpu_after: procs::own_cpu(), servers_before: None })
 }
 
-/// Waits until all workers are done; false where some were not within the grace.
+/// Drives the pacer until all workers finish. Returns `false` if the grace period expires first.
 async fn wait(
     tasks: &mut JoinSet<()>,
     pacer: &Pacer,
@@ -252,7 +251,7 @@ async fn wait(
     }
 }
 
-/// Waits until it is true; for ever where there is nothing.
+/// Waits until the `stop` flag is set, or forever if there is no flag.
 async fn told(over: Option<&AtomicBool>) {
     let Some(over) = over else { return std::future::pending().await };
     while !over.load(Ordering::Relaxed) {
@@ -284,7 +283,7 @@ async fn work<W: Workload>(
     shared.workload.finish(worker, &mut conn).await;
 }
 
-/// Where the workers of a thread write what they see.
+/// Collects the latencies and errors of one thread's workers.
 struct Record {
     lanes: RefCell<Vec<Samples>>,
     last: Cell<Instant>,
@@ -295,7 +294,7 @@ impl Record {
         Record { lanes: RefCell::new(vec![Samples::new(sample); lanes]), last: Cell::new(Instant::now()) }
     }
 
-    /// Waits until nothing has been answered for long.
+    /// Completes when no response has arrived for the whole grace period.
     async fn silence(&self) {
         while self.last.get().elapsed() < GRACE {
             tokio::time::sleep_until(self.last.get() + GRACE).await;

@@ -1,24 +1,23 @@
-//! What was measured: response times in nanoseconds, and errors by text.
+//! Collects latencies in nanoseconds and counts errors by message.
 //!
-//! Times are kept one by one up to [`EXACT_MAX`]; past that they are counted in buckets whose width is at most 1/512 of
-//! their value, so a run of any length fits into a few megabytes and no percentile is off by more than 0.2 %.
+//! The first [`EXACT_MAX`] latencies are stored exactly. Later ones go into histogram buckets whose width is at most 1/512 of their value, so memory stays bounded and percentiles are accurate to 0.2%.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// Times kept one by one: 4 Mi of 8 bytes.
+/// Maximum number of latencies that are stored exactly, at 8 bytes each.
 pub const EXACT_MAX: usize = 4 << 20;
-/// Buckets a power of two has.
+/// Base-2 logarithm of the number of histogram buckets per power of two.
 const STEPS_BITS: u32 = 9;
-/// Different error texts kept; the rest is counted under one.
+/// Maximum number of distinct error messages. Further ones are counted together as "(other errors)".
 const ERRORS_MAX: usize = 64;
 const OTHER_ERRORS: &str = "(other errors)";
 
-/// Response times of successful requests and texts of failed ones.
+/// The latencies of successful requests and the error messages of failed ones.
 #[derive(Clone, Debug, Default)]
 pub struct Samples {
     exact: Vec<u64>,
-    /// How many each holds, by [`bucket`]; as long as the longest time needs.
+    /// Histogram counts, indexed by [`bucket`]. Grows as needed for the highest latency.
     buckets: Vec<u64>,
     len: u64,
     errors: BTreeMap<String, u64>,
@@ -26,17 +25,17 @@ pub struct Samples {
 }
 
 impl Samples {
-    /// An empty set, which also keeps one row a second (`--sample`) if asked to.
+    /// Creates an empty set. If `per_second` is set (`--sample`), it also keeps per-second statistics.
     pub fn new(per_second: bool) -> Samples {
         Samples { seconds: per_second.then(Seconds::default), ..Samples::default() }
     }
 
-    /// Counts a success that has just come.
+    /// Records the latency of a successful request that has just completed.
     pub fn add(&mut self, took: Duration) {
         self.add_at(|| unix_second(took), took);
     }
 
-    /// Counts a success that began in the given second of the Unix era.
+    /// Records the latency of a successful request that started at the given Unix time, in seconds.
     pub fn add_at(&mut self, unix_second: impl FnOnce() -> u64, took: Duration) {
         if let Some(seconds) = &mut self.seconds {
             seconds.add(unix_second(), took);
@@ -60,12 +59,12 @@ impl Samples {
         self.buckets[bucket] += times;
     }
 
-    /// Counts a failure.
+    /// Records one failed request with the error message `text`.
     pub fn fail(&mut self, text: String) {
         self.fail_many(text, 1);
     }
 
-    /// Counts `times` failures.
+    /// Records `times` failed requests with the error message `text`.
     pub fn fail_many(&mut self, text: String, times: u64) {
         if times == 0 {
             return;
@@ -75,7 +74,7 @@ impl Samples {
         *self.errors.entry(key).or_default() += times;
     }
 
-    /// Adds what another thread saw.
+    /// Adds all samples and errors of `other`.
     pub fn merge(&mut self, other: Samples) {
         for nanos in other.exact {
             self.add_nanos(nanos);
@@ -94,32 +93,32 @@ impl Samples {
         }
     }
 
-    /// Successes.
+    /// Returns the number of successful requests.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Whether nothing succeeded.
+    /// Returns whether no request succeeded.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Failures by text.
+    /// Returns the number of failures for each error message.
     pub fn errors(&self) -> &BTreeMap<String, u64> {
         &self.errors
     }
 
-    /// Failures.
+    /// Returns the number of failed requests.
     pub fn failed(&self) -> u64 {
         self.errors.values().sum()
     }
 
-    /// The rows of `--sample`.
+    /// Returns the per-second statistics, if `--sample` enabled them.
     pub fn seconds(&self) -> Option<&Seconds> {
         self.seconds.as_ref()
     }
 
-    /// The times in order.
+    /// Returns the sorted latency distribution.
     pub fn distribution(&self) -> Distribution {
         let mut sorted: Vec<(u64, u64)> = self.exact.iter().map(|nanos| (*nanos, 1)).collect();
         sorted.extend(
@@ -135,20 +134,20 @@ fn unix_second(ago: Duration) -> u64 {
     now.saturating_sub(ago).as_secs()
 }
 
-/// The number of `nanos`' bucket: how often it has to be halved to have ten bits, and those.
+/// Returns the histogram bucket for `nanos`, formed from its ten most significant bits and the number of bits dropped.
 fn bucket(nanos: u64) -> usize {
     let bits = u64::BITS - nanos.leading_zeros();
     let shift = bits.saturating_sub(STEPS_BITS + 1);
     ((u64::from(shift) << STEPS_BITS) + (nanos >> shift)) as usize
 }
 
-/// The largest value of a bucket.
+/// Returns the largest latency, in nanoseconds, that falls into `bucket`.
 fn top(bucket: usize) -> u64 {
     let shift = (bucket as u64 >> STEPS_BITS).saturating_sub(1);
     (bucket as u64 - (shift << STEPS_BITS)) << shift | ((1 << shift) - 1)
 }
 
-/// Response times in order, as (nanoseconds, how often).
+/// A latency distribution, as sorted (nanoseconds, count) pairs.
 #[derive(Clone, Debug, Default)]
 pub struct Distribution {
     sorted: Vec<(u64, u64)>,
@@ -156,32 +155,32 @@ pub struct Distribution {
 }
 
 impl Distribution {
-    /// How many.
+    /// Returns the number of samples.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Whether there is none.
+    /// Returns whether there are no samples.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// Pairs of (nanoseconds, how often), in order.
+    /// Returns the (nanoseconds, count) pairs in ascending order.
     pub fn pairs(&self) -> &[(u64, u64)] {
         &self.sorted
     }
 
-    /// The least, in seconds; 0 of none.
+    /// Returns the lowest latency in seconds, or 0 if there are no samples.
     pub fn fastest(&self) -> f64 {
         self.sorted.first().map_or(0.0, |(nanos, _)| seconds(*nanos))
     }
 
-    /// The greatest, in seconds; 0 of none.
+    /// Returns the highest latency in seconds, or 0 if there are no samples.
     pub fn slowest(&self) -> f64 {
         self.sorted.last().map_or(0.0, |(nanos, _)| seconds(*nanos))
     }
 
-    /// The mean, in seconds; 0 of none.
+    /// Returns the mean latency in seconds, or 0 if there are no samples.
     pub fn average(&self) -> f64 {
         if self.len == 0 {
             return 0.0;
@@ -189,7 +188,7 @@ impl Distribution {
         self.sorted.iter().map(|(nanos, count)| seconds(*nanos) * *count as f64).sum::<f64>() / self.len as f64
     }
 
-    /// The population's standard deviation, in seconds.
+    /// Returns the population standard deviation of the latency, in seconds.
     pub fn stddev(&self) -> f64 {
         if self.len == 0 {
             return 0.0;
@@ -199,8 +198,7 @@ impl Distribution {
         (self.sorted.iter().map(squares).sum::<f64>() / self.len as f64).sqrt()
     }
 
-    /// The values at etcd's percentiles: at most one percentile for each index i, the first with 100·i/n ≥ p. Zero where
-    /// there are too few values to get there.
+    /// Returns percentiles computed as in etcd's `benchmark` tool. Percentile p is the sample at the first index i with 100·i/n ≥ p, and each index is used at most once. The result is zero if there are too few samples.
     pub fn percentiles<const N: usize>(&self, wanted: [f64; N]) -> [f64; N] {
         let mut found = [0.0; N];
         let mut earliest = 0;
@@ -215,14 +213,14 @@ impl Distribution {
         found
     }
 
-    /// One percentile, in seconds: the value that this share of requests did not exceed.
+    /// Returns a nearest-rank latency percentile, in seconds.
     pub fn percentile(&self, percentile: f64) -> f64 {
         let rank = (percentile / 100.0 * self.len as f64).ceil() as u64;
         self.at(rank.saturating_sub(1))
     }
 
     fn at(&self, index: u64) -> f64 {
-        // Where all values were kept one by one, their place is known.
+        // If every entry holds exactly one sample, index directly.
         if self.sorted.len() as u64 == self.len {
             return usize::try_from(index)
                 .ok()
@@ -240,7 +238,7 @@ impl Distribution {
     }
 }
 
-/// The first i with 100·i/n ≥ p, in the floating point that etcd calculates it in.
+/// Returns the first index i with 100·i/`len` ≥ `percentile`, using the same floating-point arithmetic as etcd's `benchmark` tool.
 fn first_index(percentile: f64, len: u64) -> u64 {
     if len == 0 {
         return 0;
@@ -255,13 +253,13 @@ fn seconds(nanos: u64) -> f64 {
     nanos as f64 / 1e9
 }
 
-/// Least, mean and greatest response time and count of each second.
+/// The request count and the minimum, mean and maximum latency for each second of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Seconds {
     rows: BTreeMap<u64, Second>,
 }
 
-/// One second's requests.
+/// Latency statistics of the requests that started within one second.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Second {
     pub least: Duration,
@@ -289,7 +287,7 @@ impl Seconds {
         mine.count += row.count;
     }
 
-    /// Every second from the first to the last; those without a request are empty.
+    /// Returns the statistics of every second from the first to the last. Seconds without requests are all zero.
     pub fn rows(&self) -> Vec<(u64, Second)> {
         let (Some((first, _)), Some((last, _))) = (self.rows.first_key_value(), self.rows.last_key_value()) else {
             return Vec::new();
@@ -310,13 +308,13 @@ mod tests {
 
     #[test]
     fn percentiles_are_those_of_etcds_walk() {
-        // reference/benchmark.md: "value at the first i with 100·i/n ≥ p; n=100 has no 99.9".
+        // etcd's pkg/report/report.go takes the first index i with 100·i/n ≥ p, so 100 samples have no p99.9.
         let wanted = [10.0, 25.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.9];
         let hundred = of(1..=100).distribution().percentiles(wanted);
         assert_eq!(hundred, [0.011, 0.026, 0.051, 0.076, 0.091, 0.096, 0.1, 0.0]);
         let thousand = of(1..=1000).distribution().percentiles(wanted);
         assert_eq!(thousand, [0.101, 0.251, 0.501, 0.751, 0.901, 0.951, 0.991, 1.0]);
-        // "at most one percentile per i"
+        // Each sample index is used for at most one percentile.
         assert_eq!(of([5]).distribution().percentiles(wanted), [0.0; 8]);
         assert_eq!(of([1, 2, 3]).distribution().percentiles(wanted)[..3], [0.002, 0.003, 0.0]);
     }
@@ -333,7 +331,7 @@ mod tests {
                     next += 1;
                 }
             }
-            assert_eq!(of(1..=len).distribution().percentiles(wanted), naive, "of {len}");
+            assert_eq!(of(1..=len).distribution().percentiles(wanted), naive, "with {len} samples");
         }
     }
 
@@ -348,7 +346,7 @@ mod tests {
         for shift in 0..60 {
             for value in [(1u64 << shift), (1 << shift) + 1, (3 << shift) / 2, (1 << shift) * 2 - 1] {
                 let top = top(bucket(value));
-                assert!(top >= value && (top - value) as f64 <= value as f64 / 512.0, "{value} in {top}");
+                assert!(top >= value && (top - value) as f64 <= value as f64 / 512.0, "value {value} fell into a bucket with upper bound {top}");
             }
         }
     }

@@ -1,13 +1,13 @@
-//! Reads what the checks need out of an answer, without building it: the load tool must cost less than the server.
+//! Extracts only the fields needed for validation from encoded responses, because the load generator must use less CPU than the server.
 //!
-//! Protobuf fields are walked in place. A field that is cut short or of an unknown kind makes the whole answer wrong.
+//! Protobuf fields are read in place, without allocating. A truncated field or an unknown wire type makes the whole response invalid.
 
-/// A field's value.
+/// The value of a protobuf field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Value<'a> {
     Number(u64),
     Bytes(&'a [u8]),
-    /// Fixed-size fields, which etcd's messages do not have.
+    /// A 32-bit or 64-bit fixed-width value. etcd's messages do not use these.
     Other,
 }
 
@@ -27,21 +27,21 @@ impl<'a> Value<'a> {
     }
 }
 
-/// The fields of a message, in order; `None` inside says that it is malformed.
+/// An iterator over the fields of an encoded protobuf message. It yields `Some(None)` for a malformed field.
 #[derive(Clone, Debug)]
 pub struct Fields<'a> {
     rest: &'a [u8],
 }
 
 impl<'a> Fields<'a> {
-    /// The fields of `message`.
+    /// Creates an iterator over the fields of `message`.
     pub fn of(message: &'a [u8]) -> Fields<'a> {
         Fields { rest: message }
     }
 
     #[inline(always)]
     fn varint(&mut self) -> Option<u64> {
-        // All tags, most lengths, and the first two million revisions.
+        // Fast path for varints of up to three bytes, which covers all tags, most lengths, and the first two million revisions.
         let bits = |byte: &u8, place: u32| u64::from(byte & 0x7f) << (7 * place);
         let (value, rest) = match self.rest {
             [a @ ..0x80, rest @ ..] => (bits(a, 0), rest),
@@ -87,7 +87,7 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// Bytes of a value of one of the kinds that etcd's messages do not have. Apart, or every field would go through a table of jumps.
+/// Returns the size of a fixed-width wire type, which etcd's messages do not use. Kept out of line so that the hot path needs no jump table.
 #[cold]
 #[inline(never)]
 fn fixed_len(kind: u64) -> Option<usize> {
@@ -114,7 +114,7 @@ impl<'a> Iterator for Fields<'a> {
     }
 }
 
-/// Bytes of the fields that lie wholly in the `beginning` of a message.
+/// Returns the total length of the complete fields in `prefix`, which is the start of a message.
 pub fn whole_fields(beginning: &[u8]) -> usize {
     let (mut fields, mut whole) = (Fields::of(beginning), 0);
     while let Some(Some(_)) = fields.next() {
@@ -123,7 +123,7 @@ pub fn whole_fields(beginning: &[u8]) -> usize {
     whole
 }
 
-/// Bytes of the field that `beginning` begins with; `None` where that cannot be told yet, or it is malformed.
+/// Returns the encoded length of the first field in `prefix`, or `None` if more bytes are needed or the field is malformed.
 pub fn field_len(beginning: &[u8]) -> Option<usize> {
     let mut fields = Fields::of(beginning);
     let value = match fields.varint()? & 7 {
@@ -134,7 +134,7 @@ pub fn field_len(beginning: &[u8]) -> Option<usize> {
     value.checked_add(beginning.len() - fields.rest.len())
 }
 
-/// The revision in the header of any etcd answer (field 1). `None`: malformed, or no header.
+/// Returns the revision in the header (field 1) of any etcd response, or `None` if the header is missing or malformed.
 pub fn revision(answer: &[u8]) -> Option<i64> {
     let (tag, header) = Fields::of(answer).next()??;
     if tag == 1 { header_revision(header.bytes()) } else { None }
@@ -151,24 +151,24 @@ fn header_revision(header: &[u8]) -> Option<i64> {
     Some(revision)
 }
 
-/// What a `RangeResponse` says.
+/// The fields of a `RangeResponse` that the workloads validate.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Range<'a> {
     pub revision: i64,
-    /// Key-value pairs in the answer.
+    /// Number of key-value pairs in the response.
     pub kvs: u64,
     pub more: bool,
-    /// Keys in the range.
+    /// Number of keys in the requested range.
     pub count: i64,
-    /// The last pair's key.
+    /// The key of the last key-value pair in the response.
     pub last_key: &'a [u8],
-    /// The last pair's modification revision.
+    /// The modification revision of the last key-value pair in the response.
     pub last_mod_revision: i64,
-    /// The last pair's value.
+    /// The value of the last key-value pair in the response.
     pub last_value: &'a [u8],
 }
 
-/// Reads a `RangeResponse`; only the last pair is looked into.
+/// Parses a `RangeResponse`. Key-value pairs are counted, and only the last one is decoded.
 pub fn range(answer: &[u8]) -> Option<Range<'_>> {
     let mut seen = Range::default();
     let mut last: &[u8] = &[];
@@ -213,7 +213,7 @@ fn pair(kv: &[u8]) -> Option<Pair<'_>> {
     Some(pair)
 }
 
-/// What a `WatchResponse` says besides its events.
+/// The fields of a `WatchResponse` other than its events.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Watch<'a> {
     pub revision: i64,
@@ -224,8 +224,7 @@ pub struct Watch<'a> {
     pub cancel_reason: &'a [u8],
 }
 
-/// Reads a `WatchResponse`; `event` gets each put's pair, in order, and what stood before it: the watcher's id, since
-/// fields are sent in the order of their numbers.
+/// Parses a `WatchResponse` and calls `event` for each event's key-value pair, in order. The callback also gets the fields parsed so far. These include the watch ID, because fields are encoded in tag order.
 pub fn watch<'a>(answer: &'a [u8], mut event: impl FnMut(&Watch<'a>, Pair<'a>)) -> Option<Watch<'a>> {
     let mut seen = Watch::default();
     for field in Fields::of(answer) {
@@ -254,18 +253,17 @@ fn event_pair(event: &[u8]) -> Option<Pair<'_>> {
     Some(found)
 }
 
-/// What a `TxnResponse` says: its revision, whether the comparison held, and its first operation's answer where that is
-/// a range.
+/// The fields of a `TxnResponse` that the workloads validate: the revision, the comparison result, the number of operation responses, and the first range response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Txn<'a> {
     pub revision: i64,
     pub succeeded: bool,
     pub answers: u64,
-    /// The first answer's `RangeResponse`.
+    /// The first encoded `RangeResponse` among the operation responses.
     pub range: Option<&'a [u8]>,
 }
 
-/// Reads a `TxnResponse`.
+/// Parses a `TxnResponse`. Returns `None` if it is malformed.
 pub fn txn(answer: &[u8]) -> Option<Txn<'_>> {
     let mut seen = Txn::default();
     for field in Fields::of(answer) {
@@ -291,7 +289,7 @@ fn first_range(op: &[u8]) -> Option<Option<&[u8]>> {
     }
 }
 
-/// The time to live in a `LeaseKeepAliveResponse`, and the lease's id.
+/// Parses a `LeaseKeepAliveResponse` and returns the lease ID and the TTL.
 pub fn keep_alive(answer: &[u8]) -> Option<(i64, i64)> {
     let (mut id, mut ttl) = (0, 0);
     for field in Fields::of(answer) {

@@ -1,4 +1,4 @@
-//! Short runs of the program against a real server: `OXETCD_BIN`, else ours, of `OXETCD_PROGRAMS` or built now.
+//! Short runs of `oxetcd-bench` against a real server. The server binary comes from `OXETCD_BIN` or `OXETCD_PROGRAMS`, or is built on demand.
 
 use api::pb::etcdserverpb as pb;
 use bench::compare::server::{Place, Running, Side};
@@ -18,41 +18,41 @@ fn server() -> PathBuf {
 
 fn build() -> PathBuf {
     let program = Path::new(env!("CARGO_BIN_EXE_oxetcd-bench"));
-    // target/debug/oxetcd-bench
-    let profile = program.parent().expect("a program is in its profile's folder");
-    let target = profile.parent().expect("a profile's folder is in the target folder");
+    // The binary is at `target/<profile>/oxetcd-bench`.
+    let profile = program.parent().expect("binary should be in a profile directory");
+    let target = profile.parent().expect("profile directory should be in the target directory");
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command.args(["build", "--quiet", "--locked", "-p", "etcd", "--bin", "etcd", "--target-dir"]).arg(target);
     if profile.ends_with("release") {
         command.arg("--release");
     }
-    assert!(command.status().expect("cargo runs this test, so it is there").success(), "the server does not build");
+    assert!(command.status().expect("failed to run cargo").success(), "failed to build the server");
     profile.join("etcd")
 }
 
 fn bench(words: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_oxetcd-bench")).args(words).output().expect("the program was built for this test")
+    Command::new(env!("CARGO_BIN_EXE_oxetcd-bench")).args(words).output().expect("failed to run oxetcd-bench")
 }
 
-/// The program at work on a server.
+/// Starts `oxetcd-bench` against `server` without waiting for it to finish.
 fn bench_beside(server: &Running, words: &[&str]) -> Child {
     let mut command = Command::new(env!("CARGO_BIN_EXE_oxetcd-bench"));
     command.args(["--endpoints", &server.target().addresses[0]]).args(words);
-    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the program was built for this test")
+    command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("failed to start oxetcd-bench")
 }
 
 fn running() -> Running {
-    let side = Side::parse(&format!("one={}", server().display())).expect("a path is a command");
+    let side = Side::parse(&format!("one={}", server().display())).expect("server command should parse");
     let place = Place { dir: std::env::temp_dir(), core: None, members: 1, certs: None };
-    Running::start(&side, &place, "bench-black-box").expect("the server starts")
+    Running::start(&side, &place, "bench-black-box").expect("failed to start the server")
 }
 
 fn revision(target: &Target) -> i64 {
-    Control::open(target).and_then(|mut control| control.revision()).expect("the server answers")
+    Control::open(target).and_then(|mut control| control.revision()).expect("failed to read the revision")
 }
 
-/// Nobody listens there.
+/// An address that refuses connections.
 const DEAD_ADDRESS: &str = "127.0.0.1:1";
 
 fn text(output: &Output) -> String {
@@ -60,14 +60,13 @@ fn text(output: &Output) -> String {
     format!("{out}\n{error}")
 }
 
-/// One call runs every kind of row once, with a server of its own each: puts, reads, open loop with and without a
-/// disturbance, watchers and none, load and restart. Nothing is left in the folder.
+/// Runs each kind of benchmark once on its own server: puts, reads, open loop with and without background load, watches, and bulk load with a restart. Also checks that the data directories are removed.
 #[test]
 fn a_comparison_of_the_server_with_itself_has_no_errors() {
     let server = server();
     let (a, b) = (format!("one={}", server.display()), format!("two={}", server.display()));
     let dir = std::env::temp_dir().join(format!("bench-black-box-{}", std::process::id()));
-    std::fs::create_dir(&dir).expect("a folder for temporary files can be made in");
+    std::fs::create_dir(&dir).expect("failed to create a temporary directory");
     let rows = "put-4,range-l-4,txn-mixed-2,lease-2,open-put,open-put-watch,open-put-list,open-put-list-distinct,\
                 open-put-compact,open-put-defrag,watch-1-100,watch-2-max,load";
     let output = bench(&[
@@ -110,12 +109,12 @@ fn a_comparison_of_the_server_with_itself_has_no_errors() {
     assert!(output.status.success(), "{text}");
     assert!(!text.contains("**error**"), "{text}");
     for row in rows.split(',') {
-        assert!(text.contains(&format!("| {row} | rate /s | ")), "{row} in {text}");
+        assert!(text.contains(&format!("| {row} | rate /s | ")), "row {row} is missing from the output: {text}");
     }
     assert!(text.contains("| open-put-watch | p99 ÷ undisturbed |  | ≤ 1.20 | "), "{text}");
     assert!(text.matches("|  | put p99 ÷ unwatched | ").count() == 1, "{text}");
-    assert_eq!(std::fs::read_dir(&dir).expect("the folder is there").count(), 0, "a folder was left");
-    std::fs::remove_dir(&dir).expect("it is empty");
+    assert_eq!(std::fs::read_dir(&dir).expect("failed to list the test directory").count(), 0, "a data directory was not removed");
+    std::fs::remove_dir(&dir).expect("failed to remove the test directory");
 }
 
 #[test]
@@ -124,7 +123,7 @@ fn floors_are_measured() {
         bench(&["floors", "--run", "40ms", "--floor-clients", "2", "--server-core", "-1", "--load-core", "-1"]);
     let text = text(&output);
     assert!(output.status.success(), "{text}");
-    for floor in ["HTTP/2 (h2, fixed answer)", "gRPC (tonic)", "group commit"] {
+    for floor in ["HTTP/2 (h2, fixed response)", "gRPC (tonic)", "group commit"] {
         assert!(text.contains(&format!("| {floor} | 2 | ")), "{text}");
     }
     assert!(text.contains("| gRPC events (tonic) | 10 | "), "{text}");
@@ -133,18 +132,18 @@ fn floors_are_measured() {
 #[test]
 fn the_storage_engine_is_measured_without_a_server() {
     let folder = std::env::temp_dir().join(format!("bench-mvcc-{}", std::process::id()));
-    std::fs::create_dir(&folder).expect("a folder for temporary files can be made in");
+    std::fs::create_dir(&folder).expect("failed to create a temporary directory");
     let profile = folder.join("cpu").display().to_string();
-    // A checkpoint every second transaction.
+    // These flags trigger a backend flush after every second transaction.
     let line = "mvcc put --total 50 --txn --txn-ops 4 --batch-limit 8 --cpuprofile";
     let mut command = Command::new(env!("CARGO_BIN_EXE_oxetcd-bench"));
-    let output = command.args(line.split(' ')).arg(&profile).current_dir(&folder).output().expect("it was built");
+    let output = command.args(line.split(' ')).arg(&profile).current_dir(&folder).output().expect("failed to run oxetcd-bench");
     let text = text(&output);
     assert!(output.status.success() && text.contains("Requests/sec:") && !text.contains("Error"), "{text}");
     let left: Vec<_> =
-        std::fs::read_dir(&folder).expect("it is there").flatten().map(|file| file.file_name()).collect();
-    assert_eq!(left, ["cpu"], "the store's file has no name any more");
-    std::fs::remove_dir_all(&folder).expect("the test's own folder");
+        std::fs::read_dir(&folder).expect("failed to list the test directory").flatten().map(|file| file.file_name()).collect();
+    assert_eq!(left, ["cpu"], "the backend file should have been unlinked");
+    std::fs::remove_dir_all(&folder).expect("failed to remove the test directory");
     assert_eq!(bench(&["mvcc"]).status.code(), Some(255));
 }
 
@@ -164,23 +163,23 @@ fn what_is_wrong_on_the_command_line_ends_with_255_and_a_dead_server_with_1() {
     assert_eq!(dead.status.code(), Some(1), "{}", text(&dead));
 }
 
-/// Puts that the restart interrupts are errors, all others are done; watchers miss nothing.
+/// Only the puts in flight during a server restart may fail, and watchers must not miss any event.
 #[test]
 fn a_run_outlives_a_restart_of_its_server() {
     let mut server = running();
     let puts = bench_beside(&server, &["--clients", "4", "--conns", "2", "put", "--total", "400", "--rate", "400"]);
     let watch = ["watch", "--streams", "2", "--watch-per-stream", "2", "--put-total", "400", "--put-rate", "400"];
     let watch = bench_beside(&server, &watch);
-    // Both have begun, however long that took.
-    let mut control = Control::open(&server.target()).expect("the server answers");
-    while control.count().expect("it answers") < 2 || control.revision().expect("it answers") < 200 {
+    // Wait until both benchmarks have started writing.
+    let mut control = Control::open(&server.target()).expect("failed to connect to the server");
+    while control.count().expect("failed to count keys") < 2 || control.revision().expect("failed to read the revision") < 200 {
         std::thread::sleep(Duration::from_millis(5));
     }
-    server.restart().expect("the server starts again");
-    let [puts, watch] = [puts, watch].map(|child| text(&child.wait_with_output().expect("the program ends")));
+    server.restart().expect("failed to restart the server");
+    let [puts, watch] = [puts, watch].map(|child| text(&child.wait_with_output().expect("failed to wait for oxetcd-bench")));
     assert!(puts.contains("400 / 400 [") && !puts.contains("not sent"), "{puts}");
     assert!(!watch.contains("missing") && !watch.contains("ended"), "{watch}");
-    // A put of each client may have failed.
+    // Allow for one failed put per client during the restart.
     assert!(revision(&server.target()) > 790, "{puts}{watch}");
 }
 
@@ -192,21 +191,21 @@ fn endpoints_are_used_in_turn_and_a_dead_one_is_passed_over() {
     let all = Target { addresses, ..servers[0].0.clone() };
     let puts = async {
         let mut conn = Conn::open(&all).await?;
-        // Until the second connection is there, too.
+        // Wait until the second server is connected too.
         let both = async {
             while conn.is_steady() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(bench::wire::DIAL_TIMEOUT, both).await.expect("both servers answer");
+        tokio::time::timeout(bench::wire::DIAL_TIMEOUT, both).await.expect("timed out connecting to both servers");
         for _ in 0..100 {
             let put = pb::PutRequest { key: "k".into(), ..pb::PutRequest::default() };
             conn.call::<_, pb::PutResponse>(Rpc::Put, &put).await?;
         }
         Ok::<(), bench::wire::Failure>(())
     };
-    let runtime = runtime().expect("a runtime");
-    runtime.block_on(LocalSet::new().run_until(puts)).expect("every put is done");
+    let runtime = runtime().expect("failed to build the Tokio runtime");
+    runtime.block_on(LocalSet::new().run_until(puts)).expect("all puts should succeed");
     let revisions = servers.each_ref().map(|(target, _)| revision(target));
     assert_eq!(revisions, [51, 51]);
 }
@@ -215,7 +214,7 @@ fn endpoints_are_used_in_turn_and_a_dead_one_is_passed_over() {
 fn a_latency_without_its_puts_is_a_failure() {
     let server = running();
     let too_large = ["watch-latency", "--put-total", "2", "--val-size", "2000000"];
-    let output = bench_beside(&server, &too_large).wait_with_output().expect("the program ends");
+    let output = bench_beside(&server, &too_large).wait_with_output().expect("failed to wait for oxetcd-bench");
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));
     assert!(text(&output).contains("2 puts failed: etcdserver: request is too large"), "{}", text(&output));
 }

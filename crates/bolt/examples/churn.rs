@@ -1,4 +1,4 @@
-//! Writes a file by a random history, for `bbolt check` to judge: `churn FILE SEED TRANSACTIONS`.
+//! Writes a database file with random transactions, for verification with `bbolt check`: `churn FILE SEED TRANSACTIONS`.
 
 use bolt::{Db, Fill, Options};
 use bytes::Bytes;

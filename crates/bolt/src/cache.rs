@@ -1,23 +1,21 @@
-//! The page cache: two generations. What was used since the last turn lives in the young one; when that is full it
-//! becomes the old one, and that retires. Retired pages are freed as new ones come: thousands at once would hold a caller up for
-//! milliseconds. Cheap, scan-tolerant enough, and never above its budget.
+//! A page cache with two generations and a byte budget.
 //!
-//! Reads of single keys all over a database that is larger than the cache would turn it all the time, for pages that nobody comes
-//! back to. So a cache that has turned takes only some of their leaves ([`Cache::offer`]): what is in demand comes again, and gets
-//! in; the rest is read into memory that the processor has just used.
+//! Recently used pages are in the young generation. When that fills up, it becomes the old generation, and the previous old generation is retired. Retired pages are freed gradually on insertion, because freeing thousands at once would stall the caller for milliseconds. The scheme is cheap and reasonably scan-resistant.
+//!
+//! Random point reads on a database larger than the cache would rotate the generations constantly for pages that are never reused. After the first rotation, [`Cache::offer`] therefore admits only a sample of their leaf pages. Hot pages are offered repeatedly and are eventually admitted. The others are read into recently freed memory that is still in the CPU cache.
 
 use crate::page::Page;
 use fnv::FnvBuildHasher;
 use std::collections::hash_map::IntoValues;
 use std::sync::Arc;
 
-#[expect(clippy::disallowed_types, reason = "no random seed, and nobody walks it: the order does not matter")]
+#[expect(clippy::disallowed_types, reason = "the hasher has no random seed, and iteration order does not matter")]
 type Pages = std::collections::HashMap<u64, Arc<Page>, FnvBuildHasher>;
 
-/// Of so many leaves that are offered to a full cache it takes one.
+/// A full cache admits one in this many offered leaf pages.
 const OFFERED: u64 = 8;
 
-/// Pages by id, bounded by bytes.
+/// A cache of pages by page ID, limited by total size in bytes.
 #[derive(Debug)]
 pub(crate) struct Cache {
     budget: usize,
@@ -25,7 +23,7 @@ pub(crate) struct Cache {
     old: Pages,
     young_bytes: usize,
     retired: IntoValues<u64, Arc<Page>>,
-    /// The last leaf that was not taken: the next key may be its neighbour.
+    /// The most recent leaf page that was not admitted. It is kept because the next read may be for an adjacent key.
     passing: Option<Arc<Page>>,
     offers: u64,
 }
@@ -62,8 +60,7 @@ impl Cache {
         }
     }
 
-    /// As [`Cache::insert`], of a page that may not be asked for again. Large ones are taken: their reader may give up and leave
-    /// them to another.
+    /// Like [`Cache::insert`], but may reject a leaf page that is unlikely to be read again. Pages with overflow are always admitted, because the reader may abandon a large read and retry it on another thread.
     pub fn offer(&mut self, page: Arc<Page>) {
         self.offers += 1;
         if self.old.is_empty() || !page.is_leaf() || page.overflow > 0 || self.offers.is_multiple_of(OFFERED) {
@@ -72,7 +69,7 @@ impl Cache {
         self.passing = Some(page);
     }
 
-    /// The page's bytes are about to change.
+    /// Removes a page from the cache, because its contents are about to change.
     pub fn forget(&mut self, id: u64) {
         self.passing.take_if(|page| page.id == id);
         if let Some(page) = self.young.remove(&id) {
@@ -89,7 +86,7 @@ mod tests {
 
     const SIZE: usize = 512;
 
-    /// As a read of one key; whether the file was needed.
+    /// Simulates a point read of page `id` and returns whether it missed the cache.
     fn misses(cache: &mut Cache, id: u64) -> bool {
         let missed = cache.find(id).is_none();
         if missed {
@@ -116,7 +113,7 @@ mod tests {
         for id in 0..5000 {
             misses(&mut cache, id);
             let held = cache.young.len() + cache.old.len() + cache.retired.len();
-            assert!((before..=202).contains(&held), "{held} pages after {before}");
+            assert!((before..=202).contains(&held), "the cache went from {before} to {held} pages");
             before = held;
         }
         assert_eq!(before, 202);
@@ -127,10 +124,10 @@ mod tests {
         let mut cache = Cache::new(200 * SIZE);
         count_misses(&mut cache, 1000..2000);
         let rounds = (0..100).position(|_| count_misses(&mut cache, 0..48) == 0);
-        // An eighth of those that are left gets in each round: 8 × (1 + 1/2 + … + 1/48) is 36.
+        // Each round admits 1/8 of the remaining pages, so about 8 × (1 + 1/2 + … + 1/48) = 36 rounds are expected.
         assert!(rounds.is_some_and(|rounds| rounds <= 40), "{rounds:?}");
         count_misses(&mut cache, 2000..2400);
-        assert!(count_misses(&mut cache, 0..48) <= 1, "twice the cache has passed by; one of them was only passing");
+        assert!(count_misses(&mut cache, 0..48) <= 1, "all but one hot page must survive cold reads of twice the cache size");
     }
 
     #[test]
@@ -140,7 +137,7 @@ mod tests {
         for id in 0..2 * OFFERED {
             assert_eq!([misses(&mut cache, id), misses(&mut cache, id)], [true, false]);
             cache.forget(id);
-            assert!(cache.find(id).is_none(), "page {id} has other bytes by now");
+            assert!(cache.find(id).is_none(), "page {id} is still cached after invalidation");
         }
     }
 }

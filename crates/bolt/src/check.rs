@@ -1,4 +1,4 @@
-//! Walking the whole tree: which pages are in use, and whether the structure holds.
+//! Full B+tree traversal, used to find the pages in use and to verify the tree's structure.
 
 use crate::db::Inner;
 use crate::page::{BUCKET_FLAG, Meta, Page};
@@ -10,24 +10,23 @@ use std::sync::Arc;
 struct Walk<'a> {
     db: &'a Inner,
     hwm: u64,
-    /// Extents in use: start → pages.
+    /// Extents in use, as a map from first page ID to page count.
     used: BTreeMap<u64, u64>,
 }
 
-/// Extents that the tree of this meta uses, ascending.
+/// Returns the extents reachable from `meta`, in ascending order.
 pub(crate) fn reachable(db: &Inner, meta: &Meta) -> Result<Vec<(u64, u64)>, Error> {
     let mut walk = Walk { db, hwm: meta.hwm, used: BTreeMap::new() };
     walk.tree(meta.root, None, None, 0)?;
     Ok(walk.used.into_iter().collect())
 }
 
-/// Extents that the tree of an older meta uses, besides those in `used`, which a newer one's does: as far as they can be
-/// read, for they may have been written over.
+/// Returns the extents that are reachable from the older `meta` but are not in `used`, the current tree's extents. Unreadable pages are skipped, because they may have been overwritten.
 pub(crate) fn left_behind(db: &Inner, meta: &Meta, used: &[(u64, u64)]) -> Vec<(u64, u64)> {
     let mut left = BTreeMap::new();
     let mut waiting = vec![meta.root];
     while let Some(id) = waiting.pop() {
-        // What both trees have is alike all the way down: pages are never changed where they are.
+        // Pages are copy-on-write, so a page shared by both trees has the same subtree in both.
         let at = used.partition_point(|(start, _)| *start <= id);
         if at > 0 && used[at - 1].0 + used[at - 1].1 > id || left.contains_key(&id) {
             continue;
@@ -57,7 +56,7 @@ impl Walk<'_> {
     /// Checks the page at `id`, whose keys must lie in `[low, high)`, and everything below it.
     fn tree(&mut self, id: u64, low: Option<&[u8]>, high: Option<&[u8]>, depth: usize) -> Result<(), Error> {
         if depth > DEPTH_MAX {
-            return Err(Error::corrupt(id, 0, "the tree is too deep: a cycle"));
+            return Err(Error::corrupt(id, 0, "the tree is too deep and probably contains a cycle"));
         }
         let page = self.db.page_in_passing(id, self.hwm)?;
         self.claim(&page)?;
@@ -102,16 +101,16 @@ impl Walk<'_> {
 fn check_bounds(page: &Page, low: Option<&[u8]>, high: Option<&[u8]>) -> Result<(), Error> {
     let Some(last) = page.count().checked_sub(1) else { return Ok(()) };
     if low.is_some_and(|low| page.key_slice(0) < low) {
-        return Err(Error::corrupt(page.id, 0, "first key is below its branch's key"));
+        return Err(Error::corrupt(page.id, 0, "first key is less than the page's key in the parent branch"));
     }
     if high.is_some_and(|high| page.key_slice(last) >= high) {
-        return Err(Error::corrupt(page.id, 0, "last key is not below the next branch's key"));
+        return Err(Error::corrupt(page.id, 0, "last key is not less than the next key in the parent branch"));
     }
     Ok(())
 }
 
 impl Db {
-    /// Checks every page of the last commit, and that each page below the high-water mark is either in use or free.
+    /// Verifies every page of the last commit, and checks that each page below the high-water mark is either in use or free.
     pub fn check(&self) -> Result<(), Error> {
         let view = self.view();
         let (meta, free) = {
@@ -120,9 +119,9 @@ impl Db {
         };
         let used: u64 = reachable(&self.0, &meta)?.iter().map(|(_, n)| n).sum();
         drop(view);
-        // A read-only handle keeps no free list: there the walk is all there is to check.
+        // A read-only handle has no freelist, so only the tree can be checked.
         if !self.0.options.read_only && used + free + 2 != meta.hwm {
-            let what = format!("{used} pages in use and {free} free of {}", meta.hwm);
+            let what = format!("page count mismatch: {used} in use and {free} free, but the high-water mark is {}", meta.hwm);
             return Err(Error::corrupt(0, 0, what));
         }
         Ok(())

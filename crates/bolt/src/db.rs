@@ -1,4 +1,4 @@
-//! Opening, pages by number, and the register of open views.
+//! The database handle: opening the file, reading pages and tracking open views.
 
 use crate::Error;
 use crate::cache::Cache;
@@ -15,24 +15,23 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A page's header and the meta behind it.
+/// Size of a page header plus the meta fields, in bytes.
 const META_BYTES: usize = 80;
 
-/// A page with more overflow than this must have elements that ask for it before it is read: one damaged number would cost
-/// as much memory as the database is large.
+/// Page size including overflow, in bytes, above which the overflow count is checked against the page's elements before reading. Otherwise one corrupted count could cause an allocation as large as the database.
 const UNCHECKED_BYTES: usize = 1 << 20;
 
-/// How a database is opened.
+/// Options for opening a database.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// Page size of a new file, bytes; a power of two, 4096 when not given. An existing file has its own.
+    /// Page size for a new file, in bytes. Must be a power of two; the default is 4096. An existing file keeps its page size.
     pub page_size: Option<u32>,
-    /// Budget of the page cache, bytes.
+    /// Maximum size of the page cache, in bytes.
     pub cache_bytes: usize,
     pub read_only: bool,
-    /// Leaves out every sync: for files that are thrown away on a crash.
+    /// Skips syncs. Intended for files that are discarded after a crash.
     pub no_sync: bool,
-    /// Takes no lock: for who reads a file again that the same process holds by another handle and does not write meanwhile.
+    /// Skips the file lock. Intended for rereading a file that this process has locked through another handle and is not writing.
     pub unlocked: bool,
 }
 
@@ -42,7 +41,7 @@ impl Default for Options {
     }
 }
 
-/// An open database. Clones share it.
+/// An open database. Clones refer to the same database.
 #[derive(Clone)]
 pub struct Db(pub(crate) Arc<Inner>);
 
@@ -55,15 +54,15 @@ pub(crate) struct Inner {
     cache: Mutex<Cache>,
 }
 
-/// How bytes are brought: to the end of the buffer, or not at all.
+/// A positioned read that either fills the whole buffer or fails.
 type ReadAt = fn(&dyn File, &mut [u8], u64) -> io::Result<()>;
 
 pub(crate) struct State {
     pub meta: Meta,
     pub free: Free,
-    /// Open views: txid → how many.
+    /// Number of open views per transaction ID.
     pub views: BTreeMap<u64, usize>,
-    /// Bytes of the file, from its start, that surely have their place on the disk: behind them may be holes.
+    /// Length of the file prefix that is known to be allocated on disk, in bytes. The rest may be sparse.
     pub reserved: u64,
     pub writing: bool,
     pub poisoned: bool,
@@ -76,11 +75,10 @@ impl std::fmt::Debug for Db {
 }
 
 impl Db {
-    /// Opens the file, making it when it is absent, empty or was never finished, and locks it for as long as the handle
-    /// lives. What it finds is durable when it returns.
+    /// Opens the database and locks it until the handle is dropped. Initializes the file if it is missing, empty or was only partially created. The opened state is durable on return.
     ///
     /// # Errors
-    /// Locked by another process, not a database, corrupt, or the disk failed.
+    /// Fails if the file is locked by another process, is not a database or is corrupted, and on I/O errors.
     pub fn open(disk: SharedDisk, path: &Path, options: Options) -> Result<Db, Error> {
         let open = if options.read_only { OpenOptions::read() } else { OpenOptions::create() };
         let file = disk.open(path, open.mode(0o600)).map_err(Error::io("open the database file"))?;
@@ -111,9 +109,7 @@ impl Db {
         Ok(db)
     }
 
-    /// Everything below the high-water mark that the tree does not reach is free. A stored free list is not needed
-    /// for that; its own pages are freed with it, since the next commit stores none.
-    /// What only the meta `before` needs waits until that one is written over.
+    /// Rebuilds the freelist from the unreachable pages below the high-water mark. A persisted freelist is ignored and its pages are freed, because the next commit does not write one. Pages used only by `prev_meta` stay pending until that meta page is overwritten.
     fn rebuild_free(&self, meta: &Meta, before: Option<&Meta>) -> Result<(), Error> {
         let used = reachable(&self.0, meta)?;
         let stored = match meta.freelist {
@@ -121,7 +117,7 @@ impl Db {
             id => id..id + self.0.extent_len(id, FREELIST, meta.hwm)?,
         };
         if used.iter().any(|&(start, len)| start < stored.end && stored.start < start + len) {
-            return Err(Error::corrupt(stored.start, 0, "the stored free list lies on pages in use"));
+            return Err(Error::corrupt(stored.start, 0, "the stored freelist overlaps pages in use"));
         }
         let apart = |&(start, len): &(u64, u64)| start >= stored.end || stored.start >= start + len;
         let mut held = before.map_or(Vec::new(), |before| left_behind(&self.0, before, &used));
@@ -136,22 +132,22 @@ impl Db {
         }
         held.into_iter().for_each(|(start, len)| free.add_waiting(meta.txid, start, len));
         if !stored.is_empty() {
-            // The current meta still names the list: it must survive until a newer meta is durable.
+            // The current meta page references the stored freelist, so its pages must be kept until a newer meta page is durable.
             free.add_waiting(meta.txid + 1, stored.start, stored.end - stored.start);
         }
         self.0.state().free = free;
         Ok(())
     }
 
-    /// A stable image of the last commit.
+    /// Returns an immutable view of the last commit.
     pub fn view(&self) -> View {
         View::open(self.0.clone())
     }
 
-    /// Starts the write transaction.
+    /// Starts a write transaction.
     ///
     /// # Errors
-    /// Another one is under way, or an earlier commit failed.
+    /// Fails if the database is read-only, another write transaction is open, or an earlier commit failed.
     pub fn begin(&self) -> Result<WriteTx, Error> {
         if self.0.options.read_only {
             return Err(Error::Misuse("the database is open read-only"));
@@ -159,12 +155,12 @@ impl Db {
         WriteTx::begin(self.0.clone())
     }
 
-    /// Bytes up to the high-water mark: etcd's `dbSize`.
+    /// Returns the size up to the high-water mark in bytes, which etcd reports as `dbSize`.
     pub fn size(&self) -> u64 {
         self.0.state().meta.hwm * self.0.page_size as u64
     }
 
-    /// Bytes that are in use: etcd's `dbSizeInUse`.
+    /// Returns the size excluding free pages in bytes, which etcd reports as `dbSizeInUse`.
     pub fn in_use_bytes(&self) -> u64 {
         let state = self.0.state();
         (state.meta.hwm - state.free.pages().min(state.meta.hwm)) * self.0.page_size as u64
@@ -175,13 +171,13 @@ impl Db {
         &self.0.path
     }
 
-    /// Page size, bytes.
+    /// Returns the page size in bytes.
     pub fn page_size(&self) -> u32 {
         self.0.page_size as u32
     }
 }
 
-/// Adds `[from, to)` without the pages in `taken`.
+/// Adds the pages in `[from, to)` to the freelist, except those in `taken`.
 fn free_without(free: &mut Free, from: u64, to: u64, taken: &std::ops::Range<u64>) {
     let low = to.min(taken.start.max(from));
     free.add(from, low - from);
@@ -193,7 +189,7 @@ fn new_page_size(options: &Options) -> u32 {
     options.page_size.unwrap_or(4096)
 }
 
-/// Empty, or a crash interrupted [`create`] before it wrote a meta: nothing was ever stored.
+/// Returns whether the file is uninitialized: it is empty, or a crash interrupted [`create`] before it wrote a meta page.
 fn is_new(file: &dyn File, options: &Options) -> Result<bool, Error> {
     let (len, page) = (file.len().map_err(Error::io("stat the database file"))?, new_page_size(options));
     if len == 0 || !(2 * u64::from(page)..=4 * u64::from(page)).contains(&len) {
@@ -204,16 +200,14 @@ fn is_new(file: &dyn File, options: &Options) -> Result<bool, Error> {
     Ok(n == metas.len() && metas.iter().all(|b| *b == 0))
 }
 
-/// A process that was killed may have left names and pages that the platter never got. A commit that rests on them
-/// writes over what the last durable meta still needs, so they must be durable first.
+/// Makes the opened file and its directory entry durable. A killed process may have left an unsynced commit, and building on it could overwrite pages that the last durable meta page still needs.
 ///
-/// A sync that failed may even have left a meta page that no later one writes, since the kernel takes it for clean: so the metas
-/// are written again. All else was synced before a meta led to it.
+/// The meta pages are rewritten first, because after a failed sync the kernel marks them clean and never writes them. All other pages were synced before a meta page referenced them.
 fn settle(disk: &SharedDisk, file: &dyn File, path: &Path, page_size: u32) -> Result<(), Error> {
     for at in [0, u64::from(page_size)] {
         let mut meta = [0; META_BYTES];
         let n = file.read_at(&mut meta, at).map_err(Error::io("read a meta page"))?;
-        file.write_at(&meta[..n], at).map_err(Error::io("write a meta page again"))?;
+        file.write_at(&meta[..n], at).map_err(Error::io("rewrite a meta page"))?;
     }
     if !failpoint::mutant!("openedPagesSyncSkipped") {
         file.sync_data().map_err(Error::io("sync the database file"))?;
@@ -221,12 +215,12 @@ fn settle(disk: &SharedDisk, file: &dyn File, path: &Path, page_size: u32) -> Re
     if failpoint::mutant!("openedPagesNameSyncSkipped") {
         return Ok(());
     }
-    // A bare file name has the parent "", which no system call takes.
+    // The parent of a bare file name is the empty path, which system calls reject.
     let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     disk.sync_dir(parent).map_err(Error::io("sync the database's directory"))
 }
 
-/// The tree first, then the metas: where a meta can be read, the tree is there.
+/// Initializes a new database file. The tree is synced before the meta pages, so a valid meta page implies a complete tree.
 fn create(file: &dyn File, options: &Options) -> Result<(), Error> {
     let size = new_page_size(options);
     if !size.is_power_of_two() || !(1024..=65_536).contains(&size) {
@@ -252,8 +246,7 @@ fn create(file: &dyn File, options: &Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// The valid meta with the higher txid, and the other one if it is valid, too. The second one is looked for where each page
-/// size would put it.
+/// Returns the valid meta page with the higher transaction ID, and the other one if it is also valid. If the first is invalid, probes for the second at each possible page size.
 fn read_metas(file: &dyn File, path: &Path) -> Result<(Meta, Option<Meta>), Error> {
     let len = file.len().map_err(Error::io("stat the database file"))?;
     let read = |at: u64| {
@@ -291,18 +284,18 @@ fn read_metas(file: &dyn File, path: &Path) -> Result<(Meta, Option<Meta>), Erro
 
 impl Inner {
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("no panic happens under this lock")
+        self.state.lock().expect("database state mutex poisoned")
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().expect("no panic happens under this lock")
+        self.cache.lock().expect("page cache mutex poisoned")
     }
 
     pub fn forget(&self, page: u64) {
         self.cache().forget(page);
     }
 
-    /// A branch or leaf page with its overflow pages. `hwm` bounds what can be asked for.
+    /// Returns a branch or leaf page, including its overflow pages, and caches it. The page must lie below the high-water mark `hwm`.
     pub fn page(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
         if let Some(page) = self.cached(id) {
             return Ok(page);
@@ -312,7 +305,7 @@ impl Inner {
         Ok(page)
     }
 
-    /// The same for those who pass by once: leaves are not kept, or a scan would drive out what others come back to.
+    /// Like `page`, but does not cache leaf pages, so that a scan does not evict hot pages.
     pub fn page_in_passing(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
         if let Some(page) = self.cached(id) {
             return Ok(page);
@@ -324,7 +317,7 @@ impl Inner {
         Ok(page)
     }
 
-    /// The same for those who can't wait for the device: [`Error::NotInMemory`] when that would be needed.
+    /// Like `page`, but fails with [`Error::NotInMemory`] instead of blocking on the disk.
     pub fn page_at_once(&self, id: u64, hwm: u64) -> Result<Arc<Page>, Error> {
         if let Some(page) = self.cached(id) {
             return Ok(page);
@@ -357,7 +350,7 @@ impl Inner {
         Ok(Arc::new(Page::parse(id, bytes)?))
     }
 
-    /// A page's bytes and those of its overflow pages.
+    /// Reads the raw bytes of a page and its overflow pages.
     fn read_extent(&self, id: u64, hwm: u64, read: ReadAt) -> Result<Bytes, Error> {
         if id < 2 || id >= hwm {
             return Err(Error::corrupt(id, 0, format!("page is outside [2, {hwm})")));
@@ -375,11 +368,11 @@ impl Inner {
         read_to(self.page_size, &mut bytes)?;
         let (_, count, overflow) = page::check_header(id, &bytes)?;
         if u64::from(overflow) >= hwm - id {
-            return Err(Error::corrupt(id, 12, format!("{overflow} overflow pages reach past the end")));
+            return Err(Error::corrupt(id, 12, format!("{overflow} overflow pages extend past the high-water mark")));
         }
         let (len, elements_end) = (self.page_size * (1 + overflow as usize), HEADER + count * ELEMENT);
         if elements_end > len {
-            return Err(Error::corrupt(id, 10, format!("{count} elements do not fit")));
+            return Err(Error::corrupt(id, 10, format!("{count} elements do not fit in the page")));
         }
         if len > UNCHECKED_BYTES {
             read_to(elements_end, &mut bytes)?;
@@ -389,7 +382,7 @@ impl Inner {
         Ok(bytes.into())
     }
 
-    /// Pages taken by the extent at `id`, whose flags must be these.
+    /// Returns the length in pages of the extent at `id`, after checking that it has the expected `flags`.
     pub fn extent_len(&self, id: u64, flags: u16, hwm: u64) -> Result<u64, Error> {
         if id < 2 || id >= hwm {
             return Err(Error::corrupt(id, 0, format!("page is outside [2, {hwm})")));
@@ -402,7 +395,7 @@ impl Inner {
             return Err(Error::corrupt(id, 8, format!("flags are {found:#x}, not {flags:#x}")));
         }
         if u64::from(overflow) >= hwm - id {
-            return Err(Error::corrupt(id, 12, format!("{overflow} overflow pages reach past the end")));
+            return Err(Error::corrupt(id, 12, format!("{overflow} overflow pages extend past the high-water mark")));
         }
         Ok(1 + u64::from(overflow))
     }

@@ -1,17 +1,17 @@
-//! What can go wrong with a page store, and whose fault it is.
+//! Backend errors.
 
 use std::path::PathBuf;
 
-/// Why a page store refuses.
+/// An error from a backend operation.
 #[derive(Debug)]
 pub enum Error {
-    /// The file contradicts its format. The cure is a restore; nothing was changed.
+    /// The file violates the bbolt format and must be restored from a backup. It was not modified.
     Corrupt {
         page: u64,
         offset: usize,
         what: String,
     },
-    /// No valid meta page: not a bbolt file, or both metas are damaged.
+    /// The file has no valid meta page. It is not a bbolt file, or both meta pages are corrupted.
     NotADatabase {
         path: PathBuf,
         what: String,
@@ -24,19 +24,17 @@ pub enum Error {
         what: &'static str,
         source: std::io::Error,
     },
-    /// The caller asked for something that can't be.
+    /// The caller requested an invalid operation.
     Misuse(&'static str),
-    /// The disk is full, and this commit would need so many bytes more of it. The database is as it was before the
-    /// transaction, and takes others: smaller ones may fit, and the same content does once there is room.
+    /// The disk is full, and the commit needs `bytes` more bytes. The transaction is rolled back and the database remains usable: a smaller transaction may fit, and this one can be retried once there is free space.
     ///
-    /// What a commit frees can be used after one more, which may be empty: that fits on the fullest disk, unless an old view
-    /// keeps all pages.
+    /// Pages freed by a commit become reusable after one more commit. An empty commit is enough, and succeeds on a full disk unless an old view pins all free pages.
     NoRoom {
         bytes: u64,
     },
-    /// An earlier commit failed: nothing written since can be trusted to be durable.
+    /// An earlier commit failed, so the durability of further writes cannot be guaranteed.
     Poisoned,
-    /// The device was not to be waited for, and a page is not in memory.
+    /// A non-blocking read needs a page that is not cached.
     NotInMemory,
 }
 
@@ -49,7 +47,7 @@ impl Error {
         move |source| Error::Io { what, source }
     }
 
-    /// The same for a write into new or free pages, which a full disk may refuse without harm.
+    /// Like `io`, but maps a full disk to the recoverable `NoSpace`. Only for writes to new or free pages, where a failure does no harm.
     pub(crate) fn no_room_or(what: &'static str, bytes: u64) -> impl FnOnce(std::io::Error) -> Error {
         move |source| match disk::is_full(&source) {
             true => Error::NoRoom { bytes },
@@ -73,10 +71,10 @@ impl std::fmt::Display for Error {
             Error::Io { what, source } => write!(f, "{what}: {source}"),
             Error::Misuse(what) => f.write_str(what),
             Error::NoRoom { bytes } => {
-                write!(f, "the disk has no room for {bytes} bytes more of the database file; free some space")
+                write!(f, "not enough disk space to grow the database file by {bytes} bytes; free some space")
             }
-            Error::Poisoned => f.write_str("an earlier commit failed; the database must be opened anew"),
-            Error::NotInMemory => f.write_str("a page is not in memory"),
+            Error::Poisoned => f.write_str("an earlier commit failed; the database must be reopened"),
+            Error::NotInMemory => f.write_str("page is not cached; reading it would block"),
         }
     }
 }

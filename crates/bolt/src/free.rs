@@ -1,22 +1,22 @@
-//! Free pages: those that may be handed out, and those that wait until no view sees them.
+//! The freelist: pages that can be allocated, and pending pages that open views may still read.
 //!
 //! ```text
-//! Free ── lend ──► Lent   the write transaction allocates and frees, and nobody waits for it
-//!      ◄─ commit ──       what it freed waits
-//!      ◄─ take_back ──    what it did is undone
+//! Freelist ── begin ────► TxFreelist   the write transaction allocates and frees without a lock
+//!          ◄─ commit ────              pages that it freed become pending
+//!          ◄─ rollback ──              its allocations are undone
 //! ```
-//! There may be hundreds of thousands of extents. They are moved, never copied, and merged without the database's lock.
+//! There can be hundreds of thousands of extents, so they are moved instead of copied, and merged outside the database lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Free pages as extents: by place for merging, by size for finding. No two are adjacent.
+/// Runs of free pages, indexed by start for merging and by length for allocation. Adjacent extents are always merged.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Extents {
     by_start: BTreeMap<u64, u64>,
     by_len: BTreeSet<(u64, u64)>,
 }
 
-/// What one transaction freed.
+/// The extents freed by one transaction.
 #[derive(Debug, Default)]
 pub(crate) struct Freed {
     extents: Vec<(u64, u64)>,
@@ -26,15 +26,15 @@ pub(crate) struct Freed {
 /// The free pages of the last commit.
 #[derive(Debug, Default)]
 pub(crate) struct Free {
-    /// Empty while they are lent.
+    /// Allocatable extents. Empty while a write transaction owns them.
     extents: Extents,
-    /// By the transaction that freed them.
+    /// Pages that cannot be reused yet, keyed by the ID of the transaction that freed them.
     waiting: BTreeMap<u64, Freed>,
-    /// In both, also while the extents are lent.
+    /// Total number of free and pending pages, including those that a write transaction currently owns.
     pages: u64,
 }
 
-/// The free pages in the hands of the write transaction, and what it does with them.
+/// The free extents owned by the write transaction, with a record of the pages it allocated and freed.
 #[derive(Debug, Default)]
 pub(crate) struct Lent {
     extents: Extents,
@@ -67,7 +67,7 @@ impl Extents {
         self.by_len.remove(&(len, start));
     }
 
-    /// The smallest extent that holds `n` pages, lowest first among equals.
+    /// Allocates `n` pages from the smallest extent that fits, preferring the lowest page ID among equal sizes.
     fn allocate(&mut self, n: u64) -> Option<u64> {
         let &(len, start) = self.by_len.range((n, 0)..).next()?;
         self.take_out(start, len);
@@ -78,7 +78,7 @@ impl Extents {
 
 impl Freed {
     fn push(&mut self, start: u64, len: u64) {
-        // A sweep frees thousands of pages in the order in which they were appended; releasing them one by one takes milliseconds.
+        // Merge consecutive extents, because a compaction frees thousands of pages in order, and releasing them individually takes milliseconds.
         match self.extents.last_mut() {
             Some((before, n)) if *before + *n == start => *n += len,
             _ => self.extents.push((start, len)),
@@ -88,30 +88,29 @@ impl Freed {
 }
 
 impl Free {
-    /// Pages free or waiting.
+    /// Returns the number of free and pending pages.
     pub fn pages(&self) -> u64 {
         self.pages
     }
 
-    /// Pages that wait for views of `txid` or older.
+    /// Returns the number of pending pages pinned by views at `txid` or older.
     pub fn held(&self, txid: u64) -> u64 {
         self.waiting.range(txid + 1..).map(|(_, freed)| freed.pages).sum()
     }
 
-    /// Adds an extent that nobody uses.
+    /// Adds an extent that can be reused immediately.
     pub fn add(&mut self, start: u64, len: u64) {
         self.extents.add(start, len);
         self.pages += len;
     }
 
-    /// Adds an extent that transaction `txid` no longer needs.
+    /// Adds a pending extent that was freed by transaction `txid`.
     pub fn add_waiting(&mut self, txid: u64, start: u64, len: u64) {
         self.waiting.entry(txid).or_default().push(start, len);
         self.pages += len;
     }
 
-    /// Lends the extents to the write transaction. Views older than `oldest` are gone: with them goes what transactions up to it
-    /// freed, for [`Lent::release`].
+    /// Moves the free extents to a new write transaction. Also returns the pages freed by transactions up to `oldest`, for `TxFreelist::release`. No open view may be older than `oldest`.
     pub fn lend(&mut self, oldest: u64) -> (Lent, Vec<Freed>) {
         let mut released = Vec::new();
         while let Some(first) = self.waiting.first_entry().filter(|first| *first.key() <= oldest) {
@@ -120,43 +119,43 @@ impl Free {
         (Lent { extents: std::mem::take(&mut self.extents), ..Lent::default() }, released)
     }
 
-    /// The transaction `txid` is durable.
+    /// Applies the allocations and frees of transaction `txid`, which must be durable.
     pub fn commit(&mut self, txid: u64, lent: Lent) {
         self.pages += lent.freed.pages;
         self.pages -= lent.allocated.iter().map(|(_, len)| len).sum::<u64>();
         self.extents = lent.extents;
         let there = self.waiting.entry(txid).or_default();
-        // A stored free list waits for the first commit, and nothing else does.
+        // An entry for `txid` already exists only on the first commit, for the pages of a persisted freelist.
         let before = std::mem::replace(there, lent.freed);
         before.extents.into_iter().for_each(|(start, len)| there.push(start, len));
     }
 
-    /// The transaction came to nothing; [`Lent::undo`] made these what they were.
+    /// Restores the free extents of an aborted transaction, as returned by `TxFreelist::undo`.
     pub fn take_back(&mut self, extents: Extents) {
         self.extents = extents;
     }
 }
 
 impl Lent {
-    /// Nobody sees these pages any more.
+    /// Makes pending pages allocatable. No view may still reference them.
     pub fn release(&mut self, freed: Vec<Freed>) {
         let extents = freed.into_iter().flat_map(|freed| freed.extents);
         extents.for_each(|(start, len)| self.extents.add(start, len));
     }
 
-    /// The first of `n` adjacent pages.
+    /// Allocates `n` contiguous pages and returns the ID of the first.
     pub fn allocate(&mut self, n: u64) -> Option<u64> {
         let start = self.extents.allocate(n)?;
         self.allocated.push((start, n));
         Some(start)
     }
 
-    /// The transaction does not need these pages, which the state before it has.
+    /// Frees pages that the previous commit still references. They become pending when this transaction commits.
     pub fn free_later(&mut self, start: u64, len: u64) {
         self.freed.push(start, len);
     }
 
-    /// What there was to allocate from in the beginning.
+    /// Reverts all allocations and returns the extents that the transaction started with.
     pub fn undo(mut self) -> Extents {
         self.allocated.into_iter().for_each(|(start, len)| self.extents.add(start, len));
         self.extents

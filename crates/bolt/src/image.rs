@@ -1,9 +1,8 @@
-//! A database as the file it would be, for those who send it away: read from a view's pages, and from a copy of the rest
-//! when it takes so long that the pages kept for it cost more than the copy.
+//! Database snapshots: a view exposed as the bytes of a database file, for sending to a client or peer. A snapshot initially reads the view's pages. If a slow transfer pins too many pages, the unsent part can be spilled to a temporary file.
 //!
 //! ```text
-//! Pages (a view) ── move_to ──► Copy (a file without a name)
-//!   keeps what commits free       keeps disk space for the rest, no pages
+//! Pages (a view) ── spill_to ──► Copy (an unlinked file)
+//!   pins pages that commits free   uses disk space for the unsent part; pins no pages
 //! ```
 
 use crate::page::Meta;
@@ -12,13 +11,13 @@ use crate::{Error, Pace};
 use disk::{Disk, File, OpenOptions};
 use std::path::Path;
 
-/// Bytes read at a time.
+/// Size of each read, in bytes.
 const CHUNK: u64 = 256 << 10;
 
-/// Takes a piece, and where it lies.
+/// Callback that receives a chunk and its byte offset.
 type Taker<'a> = &'a mut dyn FnMut(&[u8], u64) -> Result<(), Error>;
 
-/// A database image that is read piece by piece.
+/// A point-in-time snapshot of the database that can be read in chunks as a bbolt file.
 pub struct Image {
     source: Source,
     head: Vec<u8>,
@@ -27,13 +26,13 @@ pub struct Image {
 
 enum Source {
     Pages(View),
-    /// Bytes from an offset on; before it there are none.
+    /// A temporary file with the snapshot's bytes from the given offset onward. Earlier bytes are no longer available.
     Copy(Box<dyn File>, u64),
 }
 
 impl std::fmt::Debug for Image {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Image").field("len", &self.len).field("copied", &self.is_copy()).finish_non_exhaustive()
+        f.debug_struct("DbSnapshot").field("len", &self.len).field("copied", &self.is_copy()).finish_non_exhaustive()
     }
 }
 
@@ -46,22 +45,22 @@ impl Image {
         Image { len: view.size(), source: Source::Pages(view), head }
     }
 
-    /// Bytes of the whole image.
+    /// Returns the total size of the snapshot in bytes.
     pub fn len(&self) -> u64 {
         self.len
     }
 
-    /// Never: an image has two meta pages.
+    /// Always returns `false`, because a snapshot has at least two meta pages.
     pub fn is_empty(&self) -> bool {
         false
     }
 
-    /// Whether [`Image::move_to`] was done.
+    /// Returns whether the snapshot has been moved to a temporary file by `spill_to`.
     pub fn is_copy(&self) -> bool {
         matches!(self.source, Source::Copy(..))
     }
 
-    /// Bytes of the database file that could be used again if this image (and older views) were gone.
+    /// Returns the number of bytes in the database file that would become reusable if this snapshot and all older views were dropped.
     pub fn held_bytes(&self) -> u64 {
         match &self.source {
             Source::Pages(view) => view.held_bytes(),
@@ -69,13 +68,13 @@ impl Image {
         }
     }
 
-    /// Fills `buf` from `offset`; both must lie inside the image, and behind what [`Image::move_to`] left out.
+    /// Fills `buf` with the snapshot's bytes at `offset`.
     ///
     /// # Errors
-    /// The disk failed, or the place lies outside.
+    /// Fails on I/O errors, if the range extends past the end, or if it starts before the part copied by `spill_to`.
     pub fn read_at(&self, buf: &mut [u8], offset: u64) -> Result<(), Error> {
         if offset.saturating_add(buf.len() as u64) > self.len {
-            return Err(Error::Misuse("read past the end of a database image"));
+            return Err(Error::Misuse("read past the end of a database snapshot"));
         }
         let in_head = (self.head.len() as u64).saturating_sub(offset).min(buf.len() as u64) as usize;
         let (first, rest) = buf.split_at_mut(in_head);
@@ -86,22 +85,22 @@ impl Image {
         let offset = offset + in_head as u64;
         match &self.source {
             Source::Pages(view) => view.read_raw(rest, offset),
-            Source::Copy(_, from) if offset < *from => Err(Error::Misuse("read before the copied part of an image")),
+            Source::Copy(_, from) if offset < *from => Err(Error::Misuse("read before the spilled part of a database snapshot")),
             Source::Copy(file, from) => {
-                file.read_exact_at(rest, offset - from).map_err(Error::io("read the copy of a database image"))
+                file.read_exact_at(rest, offset - from).map_err(Error::io("read the snapshot spill file"))
             }
         }
     }
 
-    /// Copies what lies behind `from` to a new file at `path`, which loses its name at once, and lets go of the pages.
+    /// Copies the bytes from offset `from` onward to a new file at `path`, which is unlinked immediately, and releases the view's pages.
     ///
     /// # Errors
-    /// The disk failed or is full: the image is as it was.
+    /// Fails on I/O errors, including a full disk. The snapshot is then unchanged.
     pub fn move_to(&mut self, disk: &dyn Disk, path: &Path, from: u64, pace: Pace<'_>) -> Result<(), Error> {
-        let file = disk.open(path, OpenOptions::create_new().mode(0o600)).map_err(Error::io("create a copy"))?;
-        disk.remove_file(path).map_err(Error::io("remove a copy's name"))?;
+        let file = disk.open(path, OpenOptions::create_new().mode(0o600)).map_err(Error::io("create the snapshot spill file"))?;
+        disk.remove_file(path).map_err(Error::io("unlink the snapshot spill file"))?;
         self.for_each_piece(from, &mut |piece, at| {
-            file.write_at(piece, at - from).map_err(Error::io("write a copy"))?;
+            file.write_at(piece, at - from).map_err(Error::io("write the snapshot spill file"))?;
             pace(piece.len());
             Ok(())
         })?;
@@ -109,10 +108,10 @@ impl Image {
         Ok(())
     }
 
-    /// Calls `f` with each piece from `from` on, and where it lies.
+    /// Calls `f` with each chunk and its offset, starting at offset `from`.
     ///
     /// # Errors
-    /// The first one.
+    /// Stops at the first error from a read or from `f`.
     pub(crate) fn for_each_piece(&self, from: u64, f: Taker<'_>) -> Result<(), Error> {
         let mut at = from;
         while at < self.len {

@@ -1,17 +1,17 @@
-//! The page store: bbolt's file format (version 2) without a memory mapping.
+//! The storage backend: an implementation of bbolt's file format (version 2) that does not use `mmap`.
 //!
 //! ```text
-//! page 0, 1   metas: the one with the higher txid and a right checksum is current
-//! page 2..    B+tree pages, each with a 16-byte header; a page may have overflow pages behind it
-//! hwm         first page that was never allocated; bytes behind it are preallocation
+//! page 0, 1   meta pages: the valid one with the higher txid is current
+//! page 2..    B+tree pages, each with a 16-byte header and optional overflow pages
+//! hwm         high-water mark: the first page never allocated; the rest of the file is preallocated
 //! ```
 //!
 //! Invariants:
-//! * One writer. A commit writes new pages, syncs, writes one meta, syncs: the other meta stays a way back.
-//! * A page freed by transaction t is reused only when no open view is older than t.
-//! * A free list is never stored (as etcd does); free extents are rebuilt at open by walking the tree.
-//! * Nothing read from the file is trusted: [`Error::Corrupt`] names page, offset in the page, and what is wrong.
-//! * Reads are positioned reads through a page cache with a byte budget: a bad sector is an error, not a signal.
+//! * There is one writer. A commit writes new pages, syncs, writes one meta page and syncs again. The other meta page remains as a fallback.
+//! * A page freed by transaction `t` is reused only when no open view is older than `t`.
+//! * As in Go etcd, the freelist is not persisted. It is rebuilt on open by walking the tree.
+//! * All data read from the file is validated. [`Error::Corrupt`] gives the page, the offset in the page and the problem.
+//! * Reads use `pread` through a size-limited page cache, so a bad sector causes an error instead of a signal.
 
 mod cache;
 mod check;
@@ -34,5 +34,5 @@ pub use rev::RangeRev;
 pub use tx::WriteTx;
 pub use view::{Passing, Range, View};
 
-/// What long work calls after each small step, with the bytes that it went through: it may wait, to let others go first.
+/// Callback that background work invokes after each small step, with the number of bytes processed. It may block to yield to foreground requests.
 pub type Pace<'a> = &'a dyn Fn(usize);

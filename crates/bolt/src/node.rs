@@ -1,5 +1,4 @@
-//! Nodes: pages being changed. Only touched pages are decoded; a commit merges what became small, splits what became
-//! large, and gives every node new pages.
+//! Nodes: the mutable, in-memory form of B+tree pages. Only modified pages are decoded. A commit merges underfull nodes, splits oversized ones and writes every node to new pages.
 
 use crate::page::{self, BRANCH, ELEMENT, HEADER, LEAF, Page};
 use crate::tx::Pages;
@@ -7,13 +6,13 @@ use crate::view::DEPTH_MAX;
 use crate::{Error, Pace};
 use bytes::Bytes;
 
-/// How full a split leaves its pages.
+/// Target fill level of the pages produced by a split.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fill {
-    /// Half: keys arrive anywhere.
+    /// Fill to 50%, for keys inserted in random order.
     #[default]
     Half,
-    /// Nine tenths: keys arrive in ascending order.
+    /// Fill to 90%, for keys inserted in ascending order.
     Append,
 }
 
@@ -26,16 +25,16 @@ impl Fill {
     }
 }
 
-/// What becomes of a pair in [`crate::WriteTx::sweep`].
+/// The action that [`crate::WriteTx::sweep`] takes on a key-value pair.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     Keep,
     Delete,
-    /// It stays, and so do all behind it.
+    /// Keep this pair and end the sweep.
     Stop,
 }
 
-/// Is shown a key and its value.
+/// Callback that receives a key and its value and decides whether a sweep deletes them.
 pub type Judge<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> Verdict;
 
 #[derive(Debug)]
@@ -60,7 +59,7 @@ pub(crate) enum Kind {
 #[derive(Debug)]
 pub(crate) struct Node {
     pub kind: Kind,
-    /// Something was deleted here: it may have become too small.
+    /// Set after a deletion in this subtree, which may have left the node underfull.
     pub unbalanced: bool,
 }
 
@@ -88,7 +87,7 @@ impl Node {
         }
     }
 
-    /// Bytes on a page.
+    /// Returns the encoded size of the node in bytes.
     pub fn size(&self) -> usize {
         let content: usize = match &self.kind {
             Kind::Leaf(items) => items.iter().map(|i| ELEMENT + i.key.len() + i.value.len()).sum(),
@@ -110,7 +109,7 @@ impl Node {
         .unwrap_or_default()
     }
 
-    /// Inserts or replaces. Walks down, decoding what it touches.
+    /// Inserts or replaces an item, decoding the pages on the path to its leaf.
     pub fn put(&mut self, pages: &mut Pages, item: Item) -> Result<(), Error> {
         let mut node = self;
         for _ in 0..DEPTH_MAX {
@@ -136,10 +135,10 @@ impl Node {
                 }
             }
         }
-        Err(Error::corrupt(0, 0, "the tree is too deep: a cycle"))
+        Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"))
     }
 
-    /// Removes the key; whether it was there.
+    /// Removes the key and returns whether it existed.
     pub fn delete(&mut self, pages: &mut Pages, key: &[u8]) -> Result<bool, Error> {
         let mut node = self;
         for _ in 0..DEPTH_MAX {
@@ -157,13 +156,13 @@ impl Node {
                 }
             }
         }
-        Err(Error::corrupt(0, 0, "the tree is too deep: a cycle"))
+        Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"))
     }
 
-    /// See [`Child::sweep`].
+    /// Sweeps the subtree of this node. See [`Child::sweep`].
     fn sweep(&mut self, pages: &mut Pages, from: &[u8], judge: Judge<'_>, depth: usize) -> Result<bool, Error> {
         if depth > DEPTH_MAX {
-            return Err(Error::corrupt(0, 0, "the tree is too deep: a cycle"));
+            return Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"));
         }
         let mut stopped = false;
         match &mut self.kind {
@@ -187,7 +186,7 @@ impl Node {
         Ok(stopped)
     }
 
-    /// The key's value, without decoding anything more.
+    /// Returns the value of `key` without decoding any more pages into nodes.
     pub fn get(&self, pages: &Pages, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let mut node = self;
         for _ in 0..DEPTH_MAX {
@@ -202,7 +201,7 @@ impl Node {
                 },
             }
         }
-        Err(Error::corrupt(0, 0, "the tree is too deep: a cycle"))
+        Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"))
     }
 
     /// Merges children that became small and drops empty ones, from the leaves up.
@@ -211,7 +210,7 @@ impl Node {
         if !self.unbalanced {
             return Ok(());
         }
-        // All children first: a merge takes a neighbour's children over without another look at them.
+        // Rebalance all children first, because a merge adopts a sibling's children without revisiting them.
         for (_, child) in children.iter_mut() {
             if let Child::Node(node) = child {
                 node.rebalance(pages, pace)?;
@@ -229,15 +228,14 @@ impl Node {
         Ok(())
     }
 
-    /// Gives the node a run of pages, which are written with the transaction's others; its children must have theirs.
+    /// Allocates contiguous pages for the node and queues it to be written at commit. Its children must already have pages.
     pub fn write(self, pages: &mut Pages) -> u64 {
         let id = pages.allocate(self.size().div_ceil(pages.page_size()) as u64);
         pages.write(id, self);
         id
     }
 
-    /// Writes the node and everything changed below it; answers the pieces it became: none when
-    /// nothing is left in it.
+    /// Splits and writes the node and its modified descendants. Returns the first key and page ID of each resulting node, or nothing if the node is empty.
     pub fn spill(self, pages: &mut Pages, fill: Fill, pace: Pace<'_>) -> Result<Vec<(Bytes, u64)>, Error> {
         let size = pages.page_size();
         let pieces = match self.kind {
@@ -275,7 +273,7 @@ impl Node {
         Ok(written)
     }
 
-    /// The page's bytes; `id` 0 and no padding for an inline bucket (page size 1).
+    /// Encodes the node as a page. For an inline bucket, pass `id` 0 and `page_size` 1, which omits the padding.
     pub fn encode(&self, id: u64, page_size: usize) -> Result<Vec<u8>, Error> {
         let len = self.size();
         let pages = len.div_ceil(page_size);
@@ -318,7 +316,7 @@ impl Node {
 }
 
 impl Child {
-    /// Deletes what `judge` says, from `from` on; whether it said to stop. A page stays where it is unless something goes below it.
+    /// Deletes the pairs selected by `filter`, starting at key `from`. Returns whether the filter stopped the sweep. A page is rewritten only if something in its subtree is deleted.
     pub fn sweep(&mut self, pages: &mut Pages, from: &[u8], judge: Judge<'_>, depth: usize) -> Result<bool, Error> {
         let page = match self {
             Child::Node(node) => return node.sweep(pages, from, judge, depth),
@@ -368,18 +366,18 @@ pub(crate) fn child_index(children: &[(Bytes, Child)], key: &[u8]) -> usize {
     children.partition_point(|(k, _)| k.as_ref() <= key).saturating_sub(1)
 }
 
-/// The child as a node; its page is freed, since it will be written anew.
+/// Returns the child as a mutable node. If it must be decoded, its page is freed, because the commit writes it to a new page.
 pub(crate) fn load<'a>(child: &'a mut Child, pages: &mut Pages) -> Result<&'a mut Node, Error> {
     if let Child::Page(id) = child {
         *child = Child::Node(Box::new(pages.take(*id)?));
     }
     match child {
         Child::Node(node) => Ok(node),
-        Child::Page(_) => Err(Error::Misuse("a page was just decoded")),
+        Child::Page(_) => Err(Error::Misuse("child is not a node after decoding")),
     }
 }
 
-/// How many elements each piece gets: at least two a piece and for the last, as full as asked.
+/// Returns the number of elements for each page of a split. Each page gets at least two elements and is filled according to `fill`.
 fn split(lens: &[usize], page_size: usize, fill: Fill) -> Vec<usize> {
     const KEYS_MIN: usize = 2;
     let mut cuts = Vec::new();

@@ -1,11 +1,11 @@
-//! Pages as bytes: parsed and checked once when read, encoded when written. All integers are little endian.
+//! The on-disk page format. Pages are validated once, when they are read. All integers are little-endian.
 //!
 //! ```text
 //! header   id u64 | flags u16 | count u16 | overflow u32
-//! branch   count × (pos u32 | ksize u32 | child u64), keys          pos counts from its own element
+//! branch   count × (pos u32 | ksize u32 | child u64), keys          pos is relative to its element
 //! leaf     count × (flags u32 | pos u32 | ksize u32 | vsize u32), keys and values
 //! meta     magic u32 | version u32 | page size u32 | flags u32 | root u64 | sequence u64 | freelist u64 | hwm u64
-//!          | txid u64 | FNV-1a 64 of the 56 bytes before
+//!          | txid u64 | FNV-1a 64 of the preceding 56 bytes
 //! ```
 
 use crate::Error;
@@ -15,7 +15,7 @@ use std::cmp::Ordering;
 pub(crate) const HEADER: usize = 16;
 pub(crate) const ELEMENT: usize = 16;
 pub(crate) const NO_FREELIST: u64 = u64::MAX;
-/// A leaf element whose value is a bucket.
+/// Flag that marks a leaf element whose value is a bucket.
 pub(crate) const BUCKET_FLAG: u32 = 1;
 
 pub(crate) const BRANCH: u16 = 0x01;
@@ -38,7 +38,7 @@ pub(crate) fn u64_at(b: &[u8], at: usize) -> u64 {
     u64::from(u32_at(b, at)) | u64::from(u32_at(b, at + 4)) << 32
 }
 
-/// Transactions are counted up from here on: no file has seen so many, at one a nanosecond for a century.
+/// Highest transaction ID accepted from a file, so that incrementing it cannot overflow. Reaching it would take a century at one commit per nanosecond.
 const TXID_MAX: u64 = 1 << 62;
 
 /// A meta page's content.
@@ -53,7 +53,7 @@ pub(crate) struct Meta {
 }
 
 impl Meta {
-    /// Reads a meta from the first 80 bytes of a page; says what is wrong with it.
+    /// Parses and validates the first 80 bytes of a meta page. The error describes the problem.
     pub fn parse(b: &[u8]) -> Result<Meta, &'static str> {
         if b.len() < 80 {
             return Err("file is too short");
@@ -88,7 +88,7 @@ impl Meta {
         Ok(meta)
     }
 
-    /// The whole meta page, as page `id`.
+    /// Encodes a complete meta page with page ID `id`.
     pub fn encode(&self, id: u64) -> Vec<u8> {
         let mut b = vec![0; self.page_size as usize];
         put_header(&mut b, id, META, 0, 0);
@@ -118,7 +118,7 @@ pub(crate) fn put_header(b: &mut [u8], id: u64, flags: u16, count: u16, overflow
     b[12..16].copy_from_slice(&overflow.to_le_bytes());
 }
 
-/// A branch or leaf page whose every element was checked to lie inside it, keys in order.
+/// A validated branch or leaf page: all elements are in bounds and the keys are sorted.
 #[derive(Clone, Debug)]
 pub(crate) struct Page {
     pub id: u64,
@@ -128,13 +128,13 @@ pub(crate) struct Page {
     bytes: Bytes,
 }
 
-/// The header's `overflow` of page `id`, after a check of the header against the page's own number.
+/// Checks that the header belongs to page `id`, and returns its flags, element count and overflow count.
 pub(crate) fn check_header(id: u64, b: &[u8]) -> Result<(u16, usize, u32), Error> {
     if b.len() < HEADER {
         return Err(Error::corrupt(id, 0, "page is shorter than its header"));
     }
     if u64_at(b, 0) != id {
-        return Err(Error::corrupt(id, 0, format!("header names page {}", u64_at(b, 0))));
+        return Err(Error::corrupt(id, 0, format!("header has page ID {}", u64_at(b, 0))));
     }
     Ok((u16_at(b, 8), u16_at(b, 10) as usize, u32_at(b, 12)))
 }
@@ -147,7 +147,7 @@ fn is_leaf(id: u64, flags: u16) -> Result<bool, Error> {
     }
 }
 
-/// Start of element `i`'s key, key length, value length. Sums can't overflow: usize has 64 bits, these have 32.
+/// Returns the key offset, key length and value length of element `i`. Their sums cannot overflow, because the fields have 32 bits and `usize` has 64.
 fn extent(b: &[u8], leaf: bool, i: usize) -> (usize, usize, usize) {
     let at = HEADER + i * ELEMENT;
     let word = |n: usize| u32_at(b, at + 4 * n) as usize;
@@ -157,7 +157,7 @@ fn extent(b: &[u8], leaf: bool, i: usize) -> (usize, usize, usize) {
     }
 }
 
-/// The order of bytes. Revisions mostly differ in their first eight, which takes no call of `memcmp`.
+/// Compares keys lexicographically. Avoids calling `memcmp` when the first eight bytes differ, as they usually do for revision keys.
 fn compare(a: &[u8], b: &[u8]) -> Ordering {
     match a.first_chunk().zip(b.first_chunk()) {
         Some((x, y)) if x != y => u64::from_be_bytes(*x).cmp(&u64::from_be_bytes(*y)),
@@ -165,9 +165,9 @@ fn compare(a: &[u8], b: &[u8]) -> Ordering {
     }
 }
 
-/// Refuses more overflow pages than the elements ask for; `b` must hold all those, and need not hold more.
+/// Rejects an overflow count that is larger than the elements require. `b` needs to contain only the page header and the element headers.
 ///
-/// bbolt takes the pages that a node's bytes need; old versions took one more when those filled the last one.
+/// One extra page is allowed when the data fills the last page exactly, because old bbolt versions allocated one.
 pub(crate) fn check_overflow(id: u64, b: &[u8], page_size: usize) -> Result<(), Error> {
     let (flags, count, overflow) = check_header(id, b)?;
     let leaf = is_leaf(id, flags)?;
@@ -180,12 +180,12 @@ pub(crate) fn check_overflow(id: u64, b: &[u8], page_size: usize) -> Result<(), 
 }
 
 impl Page {
-    /// Checks a whole page (with its overflow pages) or an inline bucket's page (id 0).
+    /// Parses and validates a page with its overflow pages, or the page of an inline bucket (`id` 0).
     pub fn parse(id: u64, bytes: Bytes) -> Result<Page, Error> {
         let (flags, count, overflow) = check_header(id, &bytes)?;
         let page = Page { id, overflow, leaf: is_leaf(id, flags)?, count, bytes };
         if HEADER + count * ELEMENT > page.bytes.len() {
-            return Err(Error::corrupt(id, 10, format!("{count} elements do not fit")));
+            return Err(Error::corrupt(id, 10, format!("{count} elements do not fit in the page")));
         }
         if !page.leaf && count == 0 {
             return Err(Error::corrupt(id, 10, "branch page without elements"));
@@ -204,7 +204,7 @@ impl Page {
             }
             let key = &self.bytes[start..start + klen];
             if before.replace(key).is_some_and(|before| compare(before, key).is_ge()) {
-                return Err(Error::corrupt(self.id, at, format!("key {i} is not above the one before")));
+                return Err(Error::corrupt(self.id, at, format!("key {i} is not greater than the previous key")));
             }
         }
         Ok(())
@@ -241,17 +241,17 @@ impl Page {
         self.bytes.slice(start + klen..start + klen + vlen)
     }
 
-    /// A leaf element's flags.
+    /// Returns the flags of leaf element `i`.
     pub fn flags(&self, i: usize) -> u32 {
         u32_at(&self.bytes, HEADER + i * ELEMENT)
     }
 
-    /// A branch element's child.
+    /// Returns the child page ID of branch element `i`.
     pub fn child(&self, i: usize) -> u64 {
         u64_at(&self.bytes, HEADER + i * ELEMENT + 8)
     }
 
-    /// Index of the key, or where it would stand.
+    /// Returns `Ok` with the index of the key, or `Err` with its insertion position.
     pub fn search(&self, key: &[u8]) -> Result<usize, usize> {
         let (mut low, mut high) = (0, self.count);
         while low < high {
@@ -265,7 +265,7 @@ impl Page {
         Err(low)
     }
 
-    /// The child of a branch that may hold the key.
+    /// Returns the index of the branch element whose subtree would contain the key.
     pub fn child_index(&self, key: &[u8]) -> usize {
         match self.search(key) {
             Ok(i) => i,

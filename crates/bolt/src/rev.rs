@@ -1,4 +1,4 @@
-//! Pairs of a bucket from the last to the first.
+//! Reverse iteration over a bucket.
 
 use crate::Error;
 use crate::page::Page;
@@ -7,14 +7,14 @@ use bytes::Bytes;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Pairs of a bucket, descending. Pages are read as it goes.
+/// An iterator over a bucket's key-value pairs in descending key order. Pages are read lazily.
 #[derive(Debug)]
 pub struct RangeRev {
     view: View,
     root: Option<Root>,
     start: Bound<Vec<u8>>,
     end: Bound<Vec<u8>>,
-    /// The way down: a page, and how many of its elements are still to be visited.
+    /// Path from the root: each page with the number of its elements that remain to be visited.
     stack: Vec<(Arc<Page>, usize)>,
     failed: bool,
 }
@@ -56,11 +56,11 @@ impl RangeRev {
         }
     }
 
-    /// Puts the path to the last pair on the stack. Only the very first descent looks at the end.
+    /// Pushes the path to the last pair under `page` onto the stack. The end bound applies only if `seek` is set, which is on the first descent.
     fn descend(&mut self, mut page: Arc<Page>, seek: bool) -> Result<(), Error> {
         loop {
             if self.stack.len() >= DEPTH_MAX {
-                return Err(Error::corrupt(page.id, 0, "the tree is too deep: a cycle"));
+                return Err(Error::corrupt(page.id, 0, "the tree is too deep and probably contains a cycle"));
             }
             let left = match (&self.end, seek) {
                 (Bound::Unbounded, _) | (_, false) => page.count(),
@@ -72,7 +72,7 @@ impl RangeRev {
                 self.stack.push((page, left));
                 return Ok(());
             }
-            // A branch has at least one element: `Page::parse` saw to it.
+            // `Page::parse` guarantees that a branch has at least one element.
             let child = self.view.page_in_passing(page.child(left - 1))?;
             self.stack.push((page, left - 1));
             page = child;

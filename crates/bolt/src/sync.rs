@@ -1,5 +1,4 @@
-//! Locks: the standard library's, or those of the checker that runs threads in every order it can think of
-//! (docs/TESTING.md). What is between two locks is the same code in both.
+//! Re-exports the mutex from `std`, or from `shuttle` for tests that explore thread interleavings (docs/TESTING.md). All other code is the same in both builds.
 
 #[cfg(feature = "interleavings")]
 pub use shuttle::sync::{Mutex, MutexGuard};

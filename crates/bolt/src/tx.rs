@@ -1,4 +1,4 @@
-//! The write transaction: copy on write, two syncs a commit.
+//! Copy-on-write transactions. A commit syncs the data pages, then the meta page.
 
 use crate::db::Inner;
 use crate::free::Lent;
@@ -16,29 +16,26 @@ use std::sync::Arc;
 /// bbolt's limits: a key has 1 to 32768 bytes, a value at most 2^31 - 2.
 const KEY_MAX: usize = 32_768;
 const VALUE_MAX: usize = (1 << 31) - 2;
-/// Files grow in steps: doubling up to this size, then by it.
+/// The database file doubles in size up to this many bytes, and then grows in steps of this size.
 const GROWTH_MAX: u64 = 16 << 20;
 
-/// A copy is committed after so many keys or bytes, for a transaction is in memory as a whole: each key costs some bytes more
-/// than its own, and a value may have a megabyte and more.
+/// Maximum number of keys and bytes per transaction when copying a database, because a transaction is held in memory. Both limits are needed: each key has a fixed overhead, and one value can exceed a megabyte.
 const COPY_KEYS: usize = 10_000;
 const COPY_BYTES: usize = 16 << 20;
 
-/// Pages of a transaction: allocation, what was freed, what is to be written. Dropping them rolls back.
+/// Tracks the pages that a transaction allocates, frees and writes. Dropping it without a commit rolls back.
 pub(crate) struct Pages {
     db: Arc<Inner>,
     hwm: u64,
     free: Lent,
-    /// They become bytes when they are written: all of them at once would be as large as what was changed.
+    /// Nodes to write, by page ID. Each is encoded only when written, to avoid holding a second copy of all changes in memory.
     dirty: BTreeMap<u64, Node>,
     committed: bool,
 }
 
-/// Bytes of pages between two syncs of a large commit. They are not needed there, but somebody else's sync (the log's)
-/// waits for all that the device was given before it.
+/// Number of bytes that a large commit writes between intermediate syncs. These syncs are not needed for durability. They bound WAL sync latency, because a sync waits for all data queued on the device before it.
 const SYNC_EVERY: usize = 256 << 10;
-/// Bytes of pages from which on they are written: a commit can't give way within a write, and one of 256 KiB takes a millisecond
-/// where the kernel has to ask its host for the memory.
+/// Buffered pages are written once they reach this many bytes. A commit cannot yield during a write, and a 256 KiB write takes 1 ms in a VM whose kernel must fault in memory from the host.
 const WRITE_MAX: usize = 32 << 10;
 
 impl Pages {
@@ -46,7 +43,7 @@ impl Pages {
         self.db.page_size
     }
 
-    /// The first of `n` adjacent pages: free ones, else new ones at the high-water mark.
+    /// Allocates `n` contiguous pages from the freelist, or else at the high-water mark. Returns the ID of the first.
     pub fn allocate(&mut self, n: u64) -> u64 {
         self.free.allocate(n).unwrap_or_else(|| {
             let id = self.hwm;
@@ -55,7 +52,7 @@ impl Pages {
         })
     }
 
-    /// Looks the key up below an unchanged page.
+    /// Looks up `key` in the unmodified subtree rooted at page `id`.
     pub fn get(&self, mut id: u64, key: &[u8]) -> Result<Option<Bytes>, Error> {
         for _ in 0..DEPTH_MAX {
             let page = self.db.page(id, self.hwm)?;
@@ -64,7 +61,7 @@ impl Pages {
             }
             id = page.child(page.child_index(key));
         }
-        Err(Error::corrupt(id, 0, "the tree is too deep: a cycle"))
+        Err(Error::corrupt(id, 0, "the tree is too deep and probably contains a cycle"))
     }
 
     pub fn write(&mut self, id: u64, node: Node) {
@@ -77,13 +74,13 @@ impl Pages {
 
     pub fn free(&mut self, page: &Page) {
         if page.is_leaf() {
-            // Only older views may still ask for it: writing must not fill the cache.
+            // Only older views can still read this page. Evict it so that writes do not fill the cache with stale pages.
             self.db.forget(page.id);
         }
         self.free.free_later(page.id, 1 + u64::from(page.overflow));
     }
 
-    /// Decodes a page that will be written anew elsewhere.
+    /// Decodes a page into a node and frees the page, because the node will be written elsewhere.
     pub fn take(&mut self, id: u64) -> Result<Node, Error> {
         let page = self.read(id)?;
         self.free(&page);
@@ -92,7 +89,7 @@ impl Pages {
 
     fn free_tree(&mut self, id: u64, depth: usize) -> Result<(), Error> {
         if depth > DEPTH_MAX {
-            return Err(Error::corrupt(id, 0, "the tree is too deep: a cycle"));
+            return Err(Error::corrupt(id, 0, "the tree is too deep and probably contains a cycle"));
         }
         if let Kind::Branch(children) = self.take(id)?.kind {
             for (_, child) in children {
@@ -104,7 +101,7 @@ impl Pages {
         Ok(())
     }
 
-    /// The meta is durable: others see its state from now on.
+    /// Publishes `meta`, which must be durable, so that new views see the transaction.
     fn commit(&mut self, meta: Meta) {
         self.committed = true;
         let free = std::mem::take(&mut self.free);
@@ -133,10 +130,10 @@ struct Bucket {
     changed: bool,
 }
 
-/// The one write transaction. Dropping it rolls back.
+/// A write transaction. Only one can be open at a time. Dropping it rolls back.
 pub struct WriteTx {
     db: Arc<Inner>,
-    /// The state it started from; keeps its pages.
+    /// Pins the pages of the state that the transaction started from.
     _base: View,
     meta: Meta,
     pages: Pages,
@@ -153,20 +150,19 @@ impl WriteTx {
                 return Err(Error::Poisoned);
             }
             if state.writing {
-                return Err(Error::Misuse("a write transaction is under way"));
+                return Err(Error::Misuse("another write transaction is in progress"));
             }
             state.writing = true;
             let newest = state.meta.txid;
             let oldest = state.views.keys().next().copied().unwrap_or(newest);
-            // The meta before the last one is still there, for the day on which the last one can't be read: what its tree needs
-            // must not be written over while it is (bbolt does).
+            // The previous meta page is the fallback if the latest one is corrupted. Unlike bbolt, do not reuse the pages of its tree until it is overwritten.
             let oldest = oldest.min(newest.saturating_sub(1));
             let oldest = if failpoint::mutant!("pagesTakenFromViews") { newest } else { oldest };
             (state.meta, state.free.lend(oldest))
         };
         let mut pages = Pages { db: db.clone(), hwm: meta.hwm, free, dirty: BTreeMap::new(), committed: false };
         pages.free.release(released);
-        // The root tree is small (etcd has ten buckets): it is decoded whole and written by every commit.
+        // The root bucket is small (etcd has ten buckets), so every transaction decodes and rewrites it.
         let root = pages.take(meta.root)?;
         Ok(WriteTx { db, _base: base, meta, pages, root, buckets: BTreeMap::new() })
     }
@@ -199,7 +195,7 @@ impl WriteTx {
         Ok(())
     }
 
-    /// Removes the bucket and everything in it; whether it was there.
+    /// Deletes the bucket and its contents, and returns whether it existed.
     pub fn delete_bucket(&mut self, name: &[u8]) -> Result<bool, Error> {
         if !self.buckets.contains_key(name) && find(&mut self.root, &mut self.pages, name)?.is_none() {
             return Ok(false);
@@ -221,7 +217,7 @@ impl WriteTx {
         }
     }
 
-    /// Inserts or replaces.
+    /// Inserts or replaces a key in `bucket`.
     pub fn put(&mut self, bucket: &[u8], key: Bytes, value: Bytes, fill: Fill) -> Result<(), Error> {
         check_key(&key)?;
         if value.len() > VALUE_MAX {
@@ -236,7 +232,7 @@ impl WriteTx {
         root.put(&mut self.pages, Item { key, value, flags: 0 })
     }
 
-    /// The key's value as this transaction sees it.
+    /// Returns the value of `key`, including this transaction's changes.
     pub fn get(&mut self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Error> {
         self.bucket(bucket)?;
         match self.buckets.get(bucket).map(|b| &b.root) {
@@ -254,7 +250,7 @@ impl WriteTx {
         Ok(())
     }
 
-    /// Removes the key; whether it was there.
+    /// Deletes the key and returns whether it existed.
     pub fn delete(&mut self, bucket: &[u8], key: &[u8]) -> Result<bool, Error> {
         self.bucket(bucket)?;
         let bucket = self.buckets.get_mut(bucket).ok_or(Error::Misuse("no such bucket"))?;
@@ -263,8 +259,7 @@ impl WriteTx {
         root.delete(&mut self.pages, key)
     }
 
-    /// Shows `judge` the pairs from `from` on, ascending, and deletes those that it says. A page that loses some, but not all,
-    /// is in memory until the commit; those that become small are merged, and split as [`Fill::Append`] says.
+    /// Passes each pair from key `from` onward to `filter` in ascending order, and deletes those it selects. Partially emptied pages stay in memory until the commit, which merges underfull pages and splits them according to [`Fill::Append`].
     pub fn sweep(&mut self, bucket: &[u8], from: &[u8], judge: Judge<'_>) -> Result<(), Error> {
         self.bucket(bucket)?;
         let bucket = self.buckets.get_mut(bucket).ok_or(Error::Misuse("no such bucket"))?;
@@ -273,16 +268,15 @@ impl WriteTx {
         bucket.root.sweep(&mut self.pages, from, judge, 0).map(drop)
     }
 
-    /// Makes everything durable. On an error the file still holds the state before.
+    /// Commits the transaction durably. On error, the file still contains the previous state.
     ///
     /// # Errors
-    /// [`Error::NoRoom`] leaves all as it was before the transaction, which can be made anew. After any other the database must
-    /// be opened anew.
+    /// After `Error::NoSpace`, the transaction is rolled back and can be retried. After any other error, the database must be reopened.
     pub fn commit(self) -> Result<(), Error> {
         self.commit_paced(&|_| ())
     }
 
-    /// The same, at the pace of others.
+    /// Like `commit`, but calls `yield_hook` between steps so that the work can be throttled.
     pub fn commit_paced(mut self, pace: Pace<'_>) -> Result<(), Error> {
         let outcome = self.write_out(pace);
         match outcome {
@@ -310,7 +304,7 @@ impl WriteTx {
         Ok(meta)
     }
 
-    /// Writes the bucket's tree; answers its header, with the tree inside when it is small.
+    /// Writes the bucket's tree and returns the bucket header, followed by the inline page if the bucket is small.
     fn spill_bucket(&mut self, bucket: Bucket, pace: Pace<'_>) -> Result<Bytes, Error> {
         let header = |root: u64| {
             let mut value = root.to_le_bytes().to_vec();
@@ -373,8 +367,7 @@ impl WriteTx {
         if failpoint::mutant!("metaSyncSkipped") { Ok(()) } else { self.sync() }
     }
 
-    /// Writes pages that no meta leads to yet. Where space can't be reserved (or changed files need more, as on btrfs), this is
-    /// how a full disk is noticed.
+    /// Writes pages that no meta page references yet. A full disk is detected here if the file system cannot preallocate, or needs new space for overwrites as btrfs does.
     fn write_run(&self, run: &[u8], at: u64) -> Result<(), Error> {
         self.db.file.write_at(run, at).map_err(Error::no_room_or("write pages", run.len() as u64))
     }
@@ -386,7 +379,7 @@ impl WriteTx {
         }
     }
 
-    /// Makes sure that the disk has room for the file's first `needed` bytes: a full one must refuse before anything is written.
+    /// Preallocates the first `needed` bytes of the file, so that a full disk is detected before anything is written.
     fn reserve(&self, needed: u64) -> Result<(), Error> {
         let reserved = self.db.state().reserved;
         if needed <= reserved {
@@ -405,14 +398,14 @@ impl WriteTx {
                 Err(e) if disk::is_full(&e) => {}
                 Err(e) => return Err(Error::io("grow the database file")(e)),
             }
-            // The part that there was room for goes back to others. If it can't, it is there for the next attempt.
+            // Release the partial allocation. If that fails, the next attempt reuses the space.
             drop(self.db.file.set_len(len));
         }
         Err(Error::NoRoom { bytes: needed - reserved })
     }
 }
 
-/// Length of a file that must have `needed` bytes.
+/// Returns the size to grow the file to so that it holds at least `needed` bytes.
 fn grown(needed: u64) -> u64 {
     match needed > GROWTH_MAX {
         true => needed.next_multiple_of(GROWTH_MAX),
@@ -420,7 +413,7 @@ fn grown(needed: u64) -> u64 {
     }
 }
 
-/// The disk's error that a failpoint stands for.
+/// Converts a failpoint value into the I/O error that it simulates.
 #[cfg(feature = "failpoints")]
 fn injected(value: &failpoint::Value) -> std::io::Error {
     std::io::Error::other(value.to_string())
@@ -448,10 +441,10 @@ fn find(root: &mut Node, pages: &mut Pages, key: &[u8]) -> Result<Option<Bytes>,
             }
         }
     }
-    Err(Error::corrupt(0, 0, "the tree is too deep: a cycle"))
+    Err(Error::corrupt(0, 0, "the tree is too deep and probably contains a cycle"))
 }
 
-/// Merges, splits and writes until one root is left: a page, or a node that fits one page and is not yet written.
+/// Rebalances, splits and writes the tree until a single root remains. Returns the root's page, or an unwritten leaf node that needs no split.
 fn spill_tree(mut node: Node, pages: &mut Pages, fill: Fill, pace: Pace<'_>) -> Result<Child, Error> {
     node.rebalance(pages, pace)?;
     loop {
@@ -480,12 +473,12 @@ fn spill_tree(mut node: Node, pages: &mut Pages, fill: Fill, pace: Pace<'_>) -> 
     }
 }
 
-/// Whether a leaf needs no split.
+/// Returns whether a leaf fits in one page without a split.
 fn fits_a_page(items: &[Item], page_size: usize) -> bool {
     HEADER + items.iter().map(|i| ELEMENT + i.key.len() + i.value.len()).sum::<usize>() < page_size
 }
 
-/// bbolt's rule: a leaf without sub-buckets that takes at most a quarter of a page.
+/// Returns whether a bucket can be stored inline. As in bbolt, it must be a leaf without sub-buckets that takes at most a quarter of a page.
 fn fits_inline(node: &Node, page_size: usize) -> bool {
     match &node.kind {
         Kind::Leaf(items) => node.size() <= page_size / 4 && items.iter().all(|i| i.flags & BUCKET_FLAG == 0),
@@ -494,8 +487,7 @@ fn fits_inline(node: &Node, page_size: usize) -> bool {
 }
 
 impl Db {
-    /// Copies everything into a new file, in key order, well filled, and leaves no free page (etcd's defragmentation).
-    /// The target is durable when this returns.
+    /// Copies all buckets to `target` in key order with densely packed pages. This implements defrag. The target is durable on return.
     pub fn copy_to(&self, target: &Db, pace: Pace<'_>) -> Result<(), Error> {
         let view = self.view();
         for name in view.buckets()? {
@@ -506,7 +498,7 @@ impl Db {
             let mut range = view.range(&name, Bound::Unbounded, Bound::Unbounded)?;
             while let Some((key, value, flags)) = range.advance()? {
                 if flags & BUCKET_FLAG != 0 {
-                    return Err(Error::Misuse("buckets inside buckets can't be copied; etcd makes none"));
+                    return Err(Error::Misuse("copying nested buckets is not supported; etcd does not create them"));
                 }
                 keys += 1;
                 bytes += key.len() + value.len();
@@ -520,11 +512,11 @@ impl Db {
             }
             tx.commit_paced(pace)?;
         }
-        // The meta before the last one has it all, too: who can't read the last one must not go on with half of a copy.
+        // Commit once more so that both meta pages describe the complete copy. Otherwise, falling back to the older meta page would expose a partial copy.
         target.begin()?.commit_paced(pace)
     }
 
-    /// [`Db::copy_to`] a file that must not exist yet, of the same page size. It is durable and closed on return.
+    /// Runs [`Db::copy_to`] into a new file with the same page size. `path` must not exist. The file is durable and closed on return.
     pub fn compact_to(&self, disk: SharedDisk, path: &Path) -> Result<(), Error> {
         if disk.exists(path).map_err(Error::io("stat the target file"))? {
             return Err(Error::Misuse("the target file exists"));

@@ -1,4 +1,4 @@
-//! Views: a commit's state, readable from any thread for as long as someone holds it.
+//! Views: read-only transactions that any thread can use for as long as it holds them.
 
 use crate::Error;
 use crate::db::Inner;
@@ -10,10 +10,10 @@ use std::io;
 use std::ops::Bound;
 use std::sync::{Arc, OnceLock};
 
-/// A tree deeper than this is a cycle: 2^32 elements fit into far fewer levels.
+/// Maximum B+tree depth. A deeper tree must contain a cycle, because 2^32 elements need far fewer levels.
 pub(crate) const DEPTH_MAX: usize = 64;
 
-/// A stable state of the database. Clones share it; its pages are kept until the last one is gone.
+/// An immutable view of one commit. Its pages are not reused until the last clone is dropped.
 #[derive(Clone)]
 pub struct View(Arc<Registered>);
 
@@ -21,7 +21,7 @@ struct Registered {
     db: Arc<Inner>,
     meta: Meta,
     free_pages: u64,
-    /// Where buckets begin, once somebody asked; few, and asked for with every key.
+    /// Bucket roots by name, loaded on first use. They are cached because there are few and every lookup needs one.
     roots: OnceLock<Vec<(Bytes, Root)>>,
 }
 
@@ -50,17 +50,17 @@ impl std::fmt::Debug for View {
     }
 }
 
-/// How pages are brought: [`View::page`], [`View::page_at_once`] or [`View::page_in_passing`].
+/// A page loading strategy: `View::page`, `View::try_page` or `View::page_for_scan`.
 type Fetch = fn(&View, u64) -> Result<Arc<Page>, Error>;
 
-/// Where a bucket's tree begins.
+/// The root of a bucket's B+tree.
 #[derive(Clone, Debug)]
 pub(crate) enum Root {
     Page(u64),
     Inline(Arc<Page>),
 }
 
-/// Reads a bucket's header: 16 bytes, and an inline page behind them when the root is 0.
+/// Parses a 16-byte bucket header, which is followed by an inline page if the root page ID is 0. Returns the root and the sequence number.
 pub(crate) fn parse_bucket(page: u64, value: &Bytes) -> Result<(Root, u64), Error> {
     if value.len() < 16 {
         return Err(Error::corrupt(page, 0, "bucket header is shorter than 16 bytes"));
@@ -101,12 +101,12 @@ impl View {
         self.0.meta.txid
     }
 
-    /// Bytes up to the high-water mark.
+    /// Returns the database size up to the high-water mark, in bytes.
     pub fn size(&self) -> u64 {
         self.0.meta.hwm * self.0.db.page_size as u64
     }
 
-    /// Bytes of free pages when the view was opened.
+    /// Returns the total size of the free pages when the view was opened, in bytes.
     pub fn free_bytes(&self) -> u64 {
         self.0.free_pages * self.0.db.page_size as u64
     }
@@ -130,13 +130,13 @@ impl View {
         }
     }
 
-    /// The element of the bucket with exactly this key: value and flags. `fetch` brings pages.
+    /// Returns the value and flags of `key` in the tree at `root`, loading pages with `fetch`.
     fn find(&self, root: &Root, key: &[u8], fetch: Fetch) -> Result<Option<(Bytes, u32)>, Error> {
         let leaf = self.leaf(root, key, fetch)?;
         Ok(leaf.search(key).ok().map(|i| (leaf.value(i), leaf.flags(i))))
     }
 
-    /// The leaf that has the key, if any has.
+    /// Returns the leaf page that would contain `key`.
     fn leaf(&self, root: &Root, key: &[u8], fetch: Fetch) -> Result<Arc<Page>, Error> {
         let mut page = match root {
             Root::Page(id) => fetch(self, *id)?,
@@ -148,7 +148,7 @@ impl View {
             }
             page = fetch(self, page.child(page.child_index(key)))?;
         }
-        Err(Error::corrupt(page.id, 0, "the tree is too deep: a cycle"))
+        Err(Error::corrupt(page.id, 0, "the tree is too deep and probably contains a cycle"))
     }
 
     fn bucket(&self, name: &[u8]) -> Result<Option<&Root>, Error> {
@@ -174,12 +174,12 @@ impl View {
         Ok(roots)
     }
 
-    /// Names of all buckets, ascending.
+    /// Returns the names of all buckets in ascending order.
     pub fn buckets(&self) -> Result<Vec<Bytes>, Error> {
         Ok(self.read_roots()?.into_iter().map(|(name, _)| name).collect())
     }
 
-    /// The key's value; `None` when bucket or key is absent.
+    /// Returns the value of `key`, or `None` if the bucket or the key does not exist.
     pub fn get(&self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Error> {
         match self.bucket(bucket)? {
             Some(root) => Ok(self.find(root, key, View::page)?.map(|(value, _)| value)),
@@ -187,7 +187,7 @@ impl View {
         }
     }
 
-    /// The same for those who can't wait for the device: [`Error::NotInMemory`] when that would be needed.
+    /// Like `get`, but fails with [`Error::NotInMemory`] instead of blocking on the disk.
     pub fn get_at_once(&self, bucket: &[u8], key: &[u8]) -> Result<Option<Bytes>, Error> {
         let roots = self.0.roots.get().ok_or(Error::NotInMemory)?;
         match root_of(roots, bucket) {
@@ -196,29 +196,29 @@ impl View {
         }
     }
 
-    /// [`View::get`] for who asks for many keys of a bucket, neighbours one after the other, and does not come back.
+    /// Returns a reader for one-time lookups of many nearby keys in a bucket. Unlike [`View::get`], it does not cache leaf pages.
     pub fn passing(&self, bucket: &[u8]) -> Result<Passing<'_>, Error> {
         Ok(Passing { view: self, root: self.bucket(bucket)?, leaf: None })
     }
 
-    /// The bucket's pairs between the bounds, ascending; nothing when the bucket is absent.
+    /// Iterates over the bucket's pairs within the bounds in ascending order. The iterator is empty if the bucket does not exist.
     pub fn range(&self, bucket: &[u8], start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<Range, Error> {
         let root = self.bucket(bucket)?.cloned();
         Ok(Range::new(self.clone(), root, start, end))
     }
 
-    /// The same pairs, descending.
+    /// Iterates over the bucket's pairs within the bounds in descending order.
     pub fn range_rev(&self, bucket: &[u8], start: Bound<&[u8]>, end: Bound<&[u8]>) -> Result<RangeRev, Error> {
         let root = self.bucket(bucket)?.cloned();
         Ok(RangeRev::new(self.clone(), root, start, end))
     }
 
-    /// Whether there is such a bucket.
+    /// Returns whether the bucket exists.
     pub fn bucket_exists(&self, name: &[u8]) -> Result<bool, Error> {
         Ok(self.bucket(name)?.is_some())
     }
 
-    /// The bucket's sequence number; `None` when the bucket is absent.
+    /// Returns the bucket's sequence number, or `None` if the bucket does not exist.
     pub fn sequence(&self, name: &[u8]) -> Result<Option<u64>, Error> {
         let root = self.0.meta.root;
         match self.find(&Root::Page(root), name, View::page)? {
@@ -229,15 +229,15 @@ impl View {
 
     /// Streams the database as bbolt's `Tx.WriteTo` does: two metas, then all pages below the high-water mark.
     pub fn write_to(&self, out: &mut dyn FnMut(&[u8]) -> io::Result<()>) -> Result<(), Error> {
-        self.image().for_each_piece(0, &mut |piece, _| out(piece).map_err(Error::io("write a database image")))
+        self.image().for_each_piece(0, &mut |piece, _| out(piece).map_err(Error::io("write a database snapshot")))
     }
 
-    /// The bucket's last pair.
+    /// Returns the pair with the greatest key in the bucket.
     pub fn last(&self, bucket: &[u8]) -> Result<Option<(Bytes, Bytes)>, Error> {
         self.range_rev(bucket, Bound::Unbounded, Bound::Unbounded)?.next().transpose()
     }
 
-    /// The database as a file: what bbolt's `Tx.WriteTo` writes.
+    /// Returns a database snapshot of this view, with the same bytes that bbolt's `Tx.WriteTo` writes.
     pub fn image(&self) -> Image {
         Image::of(self.clone())
     }
@@ -246,29 +246,29 @@ impl View {
         self.0.meta
     }
 
-    /// Bytes of pages that later transactions no longer need and that are kept for this view, and older ones.
+    /// Returns the size in bytes of the pages that later transactions freed but that this view and older ones still pin.
     pub(crate) fn held_bytes(&self) -> u64 {
         let pages = self.0.db.state().free.held(self.0.meta.txid);
         pages * self.0.db.page_size as u64
     }
 
-    /// Fills `buf` with the file's bytes at `offset`, whatever they are.
+    /// Fills `buf` with the file's raw bytes at `offset`, without validation.
     pub(crate) fn read_raw(&self, buf: &mut [u8], offset: u64) -> Result<(), Error> {
         self.0.db.file.read_exact_at(buf, offset).map_err(Error::io("read a page"))
     }
 }
 
-/// See [`View::passing`]. Its leaves stay out of the cache.
+/// Looks up keys in a bucket without adding leaf pages to the cache. Created by `View::scan_reader`.
 #[derive(Debug)]
 pub struct Passing<'a> {
     view: &'a View,
     root: Option<&'a Root>,
-    /// That of the last key.
+    /// The leaf page of the previous lookup.
     leaf: Option<Arc<Page>>,
 }
 
 impl Passing<'_> {
-    /// The key's value; `None` when bucket or key is absent.
+    /// Returns the value of `key`, or `None` if the bucket or the key does not exist.
     pub fn get(&mut self, key: &[u8]) -> Result<Option<Bytes>, Error> {
         let Some(root) = self.root else { return Ok(None) };
         let value = |leaf: &Arc<Page>| leaf.search(key).ok().map(|i| leaf.value(i));
@@ -279,7 +279,7 @@ impl Passing<'_> {
     }
 }
 
-/// Pairs of a bucket, ascending. Pages are read as it goes.
+/// An iterator over a bucket's key-value pairs in ascending key order. Pages are read lazily.
 #[derive(Debug)]
 pub struct Range {
     view: View,
@@ -299,7 +299,7 @@ impl Range {
         Range { view, root, start: own(start), end: own(end), stack: Vec::new(), failed: false }
     }
 
-    /// The next pair with its flags.
+    /// Returns the next key, value and element flags.
     pub(crate) fn advance(&mut self) -> Result<Option<(Bytes, Bytes, u32)>, Error> {
         if let Some(root) = self.root.take() {
             let page = self.view.load(&root)?;
@@ -331,11 +331,11 @@ impl Range {
         }
     }
 
-    /// Puts the path to the first pair on the stack. Only the very first descent looks at the start.
+    /// Pushes the path to the first pair under `page` onto the stack. The start bound applies only if `seek` is set, which is on the first descent.
     fn descend(&mut self, mut page: Arc<Page>, seek: bool) -> Result<(), Error> {
         loop {
             if self.stack.len() >= DEPTH_MAX {
-                return Err(Error::corrupt(page.id, 0, "the tree is too deep: a cycle"));
+                return Err(Error::corrupt(page.id, 0, "the tree is too deep and probably contains a cycle"));
             }
             let from = match (&self.start, seek) {
                 (Bound::Unbounded, _) | (_, false) => 0,

@@ -1,4 +1,4 @@
-//! A full disk: what a commit has no room for is refused, nothing else is lost by it, and smaller commits go on.
+//! Full-disk tests: a commit that does not fit fails without losing data, and smaller commits still succeed.
 
 use bolt::{Db, Error, Fill, Options};
 use bytes::Bytes;
@@ -15,7 +15,7 @@ fn open(disk: &SimDisk) -> Db {
     Db::open(disk.shared(), Path::new(PATH), Options::default()).unwrap()
 }
 
-/// Gives the keys of this range values of 1000 bytes.
+/// Writes a 1000-byte value to each key in the range.
 fn put(db: &Db, keys: std::ops::Range<u32>, byte: u8) -> Result<(), Error> {
     let mut tx = db.begin()?;
     tx.create_bucket(b"key")?;
@@ -33,14 +33,14 @@ fn delete(db: &Db, keys: std::ops::Range<u32>) -> Result<(), Error> {
     tx.commit()
 }
 
-/// Everything in the database, which is whole.
+/// Verifies the database and returns its contents.
 fn content(db: &Db) -> State {
     db.check().unwrap();
     let view = db.view();
     view.range(b"key", Bound::Unbounded, Bound::Unbounded).unwrap().map(Result::unwrap).collect()
 }
 
-/// A database that was written over some times: it has free pages.
+/// Returns a database whose keys were overwritten several times, so that it has free pages.
 fn used(disk: &SimDisk) -> Db {
     let db = open(disk);
     b"abcd".iter().for_each(|byte| put(&db, 0..200, *byte).unwrap());
@@ -91,10 +91,10 @@ fn the_last_room_of_a_disk_is_used() {
         disk.inject(Fault::Full(room));
     }
     assert_eq!(content(&db).len(), 11_200);
-    assert_eq!(file_len(&disk) as u64, db.size(), "the file has what it needs, and no more");
+    assert_eq!(file_len(&disk) as u64, db.size(), "the file must grow only by the required amount");
     disk.inject(Fault::Heal);
     put(&db, 12_000..13_000, b'z').unwrap();
-    assert_eq!(file_len(&disk), 32 << 20, "it grows in steps again");
+    assert_eq!(file_len(&disk), 32 << 20, "the file must grow in full steps once space is available");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn empty_commits_fit_on_the_fullest_disk_and_bring_what_was_deleted() {
     for _ in 0..20 {
         db.begin().unwrap().commit().unwrap();
     }
-    // Few at a time: each leaf that is changed is written anew before its page is free.
+    // Delete in small batches, because each modified leaf needs a new page before its old one is freed.
     for from in (0..200).step_by(2) {
         delete(&db, from..from + 2).unwrap();
     }
@@ -121,7 +121,7 @@ fn empty_commits_fit_on_the_fullest_disk_and_bring_what_was_deleted() {
     content(&db);
 }
 
-/// Where space can't be reserved, a write finds out.
+/// On file systems that cannot reserve space, a full disk shows up as a failed write.
 #[test]
 fn a_write_without_room_changes_nothing_either() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
@@ -137,7 +137,7 @@ fn a_write_without_room_changes_nothing_either() {
         }
         assert!(content(&db) == before);
     }
-    // The meta page may be there in part: nobody can go on from there.
+    // A failed meta page write may be partial, so it poisons the database.
     assert!(refused > 3 && matches!(db.begin(), Err(Error::Poisoned)));
     drop(db);
     db = open(&disk);

@@ -1,5 +1,4 @@
-//! Pages under views, with threads in every order that a checker can think of: what a view sees never changes, whatever is
-//! committed meanwhile (docs/TESTING.md).
+//! Checks under many thread interleavings that concurrent commits never change what a view sees (docs/TESTING.md).
 
 use bolt::{Db, Fill, Options};
 use bytes::Bytes;
@@ -17,7 +16,7 @@ const COMMITS: u64 = 4;
 const KEYS: u64 = 12;
 const LOOKS: usize = 2;
 
-/// Commit `n` gives each key the value `n`, so that every page is written anew.
+/// Sets every key to the value `n` in one commit, so that every page is rewritten.
 fn commit(db: &Db, n: u64) {
     let mut tx = db.begin().unwrap();
     tx.create_bucket(b"b").unwrap();
@@ -28,13 +27,13 @@ fn commit(db: &Db, n: u64) {
     tx.commit().unwrap();
 }
 
-/// Looks more than once: what a view saw, it sees again, and it is what its commit wrote. Commit 0 has the number `first`.
+/// Opens views and reads each one twice, checking that it returns the values of its commit. `first` is the transaction ID of commit 0.
 fn look(db: &Db, first: u64) {
     for _ in 0..LOOKS {
         let view = db.view();
         let all = || {
             let pairs = view.range(b"b", Bound::Unbounded, Bound::Unbounded).unwrap();
-            pairs.map(|pair| pair.expect("a whole page").1).collect::<Vec<_>>()
+            pairs.map(|pair| pair.expect("the view's pages must be intact").1).collect::<Vec<_>>()
         };
         let written = format!("{:0>200}", view.txid() - first);
         for _ in 0..2 {
@@ -62,15 +61,15 @@ fn story() {
     }
     readers.into_iter().for_each(|reader| reader.join().unwrap());
     db.check().unwrap();
-    // What the views kept is free now: a commit finds room without the file growing.
+    // With all views dropped, commits reuse their pages instead of growing the file.
     commit(&db, COMMITS + 1);
     let size = db.size();
     commit(&db, COMMITS + 2);
     commit(&db, COMMITS + 3);
-    assert_eq!(db.size(), size, "pages of views that are gone stay taken");
+    assert_eq!(db.size(), size, "pages pinned by dropped views were not released");
 }
 
-/// Runs the story in so many orders; each seed draws others. `begun` counts them.
+/// Runs the scenario under `iterations` thread schedules derived from `seed`, counting them in `started`.
 fn orders(seed: u64, many: usize, begun: &Arc<AtomicUsize>) {
     let mut config = Config::new();
     config.stack_size = 1 << 20;
@@ -93,7 +92,7 @@ fn mistakes_that_only_threads_show_are_found() {
         switch_to(Some(mutant)).unwrap();
         let found = catch_unwind(AssertUnwindSafe(|| orders(2, 2000, &begun)));
         switch_to(None).unwrap();
-        assert!(found.is_err(), "{mutant} is not noticed");
-        println!("{mutant} is noticed in order {}", begun.load(Relaxed));
+        assert!(found.is_err(), "mutant {mutant} was not detected");
+        println!("mutant {mutant} detected in schedule {}", begun.load(Relaxed));
     }
 }

@@ -1,5 +1,4 @@
-//! When the last meta page can't be read, the one before it counts, and all that its tree needs is there: also when another
-//! commit had begun, before the file was opened anew or after.
+//! Checks that a corrupted latest meta page falls back to the previous one with its tree intact. This must hold even if another commit had started, with or without a reopen before it.
 
 use bolt::{Db, Fill, Options};
 use disk::{Crash, SimDisk, SimOptions};
@@ -17,7 +16,7 @@ fn open(disk: &SimDisk) -> Result<Db, bolt::Error> {
     Db::open(disk.shared(), Path::new(PATH), Options { page_size: Some(PAGE as u32), ..Options::default() })
 }
 
-/// Changes a third of all keys, and deletes some: pages are freed, and used again.
+/// Updates or deletes a third of the keys, so that pages are freed and reused.
 fn commit(db: &Db, round: u64, state: &mut State) -> Result<(), bolt::Error> {
     let mut tx = db.begin()?;
     tx.create_bucket(b"key")?;
@@ -47,7 +46,7 @@ fn txid_of(disk: &SimDisk, slot: u64) -> u64 {
     u64::from_le_bytes(file[at..at + 8].try_into().unwrap())
 }
 
-/// Some commits, one that a crash cuts after so many operations, and the last meta damaged; whether the crash came in time.
+/// Runs several commits, crashes the next one after `operations` disk operations, corrupts the latest meta page and verifies the fallback. Returns whether the crash interrupted the commit.
 fn damaged_after(operations: u64, reopened: bool) -> bool {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let mut states = BTreeMap::new();
@@ -75,11 +74,11 @@ fn damaged_after(operations: u64, reopened: bool) -> bool {
     db.check().unwrap();
     let (found, expected) = (content(&db), &states[&a.min(b)]);
     let sizes = (found.len(), expected.len());
-    assert!(found == *expected, "after {operations} operations, opened anew: {reopened}; keys: {sizes:?}");
+    assert!(found == *expected, "contents differ after a crash at operation {operations} (reopened: {reopened}); found and expected key counts: {sizes:?}");
     cut
 }
 
-/// A copy is made by many commits, and none of them but the last is a state that ever was.
+/// A copy takes many commits, and only the final state matches the source database.
 #[test]
 fn a_copy_is_whole_by_either_of_its_metas() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
@@ -93,7 +92,7 @@ fn a_copy_is_whole_by_either_of_its_metas() {
         let copy = Db::open(disk.shared(), path, Options::default()).unwrap();
         copy.check().unwrap();
         let found = content(&copy);
-        assert!(found == state, "without meta {slot}: {} of {} keys", found.len(), state.len());
+        assert!(found == state, "with meta page {slot} corrupted, found {} of {} keys", found.len(), state.len());
     }
 }
 
@@ -101,6 +100,6 @@ fn a_copy_is_whole_by_either_of_its_metas() {
 fn the_meta_before_a_damaged_one_has_its_whole_tree() {
     for reopened in [false, true] {
         let cut = (0..).take_while(|operations| damaged_after(*operations, reopened)).count();
-        assert!(cut > 2, "a commit has more operations than {cut}");
+        assert!(cut > 2, "expected a commit to take more than {cut} disk operations");
     }
 }

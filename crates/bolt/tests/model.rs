@@ -1,4 +1,4 @@
-//! The page store against a map: random histories, views held across commits, and a crash at every disk operation.
+//! Compares the backend with an in-memory map under random transactions, long-lived views and a crash at every disk operation.
 
 use bolt::{Db, Fill, Options, Verdict, View};
 use bytes::Bytes;
@@ -25,10 +25,10 @@ fn options(page_size: u32) -> Options {
 }
 
 fn open(disk: &SharedDisk, page_size: u32) -> Db {
-    Db::open(disk.clone(), Path::new("/db"), options(page_size)).expect("opens")
+    Db::open(disk.clone(), Path::new("/db"), options(page_size)).expect("failed to open the database")
 }
 
-/// One transaction of random changes, on the database and on a copy of the map. `None` when the disk failed.
+/// Applies one random transaction to the database and to a copy of `map`. Returns the updated map and the transaction's result.
 fn change(db: &Db, map: &Map, rng: &mut Rng) -> (Map, Result<(), bolt::Error>) {
     let mut next = map.clone();
     let outcome = (|| {
@@ -61,7 +61,7 @@ fn change(db: &Db, map: &Map, rng: &mut Rng) -> (Map, Result<(), bolt::Error>) {
     (next, outcome)
 }
 
-/// Deletes none, few, most or all of some pairs of bucket `key`, and sees that it is shown just those.
+/// Sweeps part of the `key` bucket, deleting a random share of the pairs, and checks that the filter sees exactly the expected pairs.
 fn sweep(
     tx: &mut bolt::WriteTx,
     map: &mut BTreeMap<Bytes, Bytes>,
@@ -172,7 +172,7 @@ fn a_crash_at_every_disk_operation_leaves_the_last_commit_or_the_one_in_flight()
             }
             let crashed = sim.crashed();
             sim.reboot(crash);
-            let db = Db::open(disk.clone(), Path::new("/db"), options(4096)).expect("opens after any crash");
+            let db = Db::open(disk.clone(), Path::new("/db"), options(4096)).expect("the database must open after any crash");
             let found = content(&db.view());
             assert!(found == map || Some(&found) == in_flight.as_ref(), "{crash:?} at {at}");
             db.check().unwrap();
@@ -181,23 +181,23 @@ fn a_crash_at_every_disk_operation_leaves_the_last_commit_or_the_one_in_flight()
             }
             at += 1;
         }
-        assert!(at > 40, "the history has many operations: {at}");
+        assert!(at > 40, "the workload has too few disk operations: {at}");
     }
 }
 
-/// The process is killed, comes back, and then the power goes: whatever it stood on must have been durable.
+/// The process is killed and restarts, then the power fails. The state that it saw after the restart must be durable.
 #[test]
 fn a_kill_and_then_a_power_cut_at_any_disk_operation_lose_no_commit() {
     end_twice(36, SimDisk::crash_after);
 }
 
-/// What a sync that failed should have written is read by the next process, and never written.
+/// After a failed sync, the restarted process reads cached data that the kernel will never write back.
 #[test]
 fn a_failed_sync_and_then_a_power_cut_lose_no_commit() {
     end_twice(16, |sim, after| sim.inject(disk::Fault::Sync { after }));
 }
 
-/// The process ends by `first` after so many operations, and goes on; then the power goes.
+/// Injects the fault `first` at each operation below `first_max`, restarts the process, simulates a power loss and checks that no commit is lost.
 fn end_twice(first_max: u64, first: impl Fn(&SimDisk, u64)) {
     for (ended_at, then_at) in (0..first_max).flat_map(|k| (0..12).map(move |t| (k, t))) {
         let sim = SimDisk::new(SimOptions { seed: ended_at, capacity: u64::MAX });
@@ -212,7 +212,7 @@ fn end_twice(first_max: u64, first: impl Fn(&SimDisk, u64)) {
             }
             if let Ok(db) = Db::open(disk.clone(), Path::new("/db"), options(4096)) {
                 let found = content(&db.view());
-                durable = states.iter().position(|s| *s == found).expect("a state that was committed or on its way");
+                durable = states.iter().position(|s| *s == found).expect("the recovered state must be a committed or in-flight state");
                 loop {
                     let (next, outcome) = change(&db, &states[durable], &mut rng);
                     states.truncate(durable + 1);
@@ -226,10 +226,10 @@ fn end_twice(first_max: u64, first: impl Fn(&SimDisk, u64)) {
             sim.crash_now();
             sim.reboot(crash);
         }
-        let db = Db::open(disk, Path::new("/db"), options(4096)).expect("opens after any crash");
+        let db = Db::open(disk, Path::new("/db"), options(4096)).expect("the database must open after any crash");
         db.check().unwrap();
         let found = content(&db.view());
-        assert!(states[durable..].contains(&found), "ended at {ended_at}, power cut {then_at} later");
+        assert!(states[durable..].contains(&found), "lost a commit: fault at operation {ended_at}, power loss {then_at} operations later");
     }
 }
 
@@ -262,7 +262,7 @@ fn no_flipped_byte_and_no_truncation_panics() {
         }
         sim.corrupt(Path::new("/db"), offset, 1 << (offset % 8));
     }
-    assert!(refused > 100 && read > 100, "{refused} refused, {read} read");
+    assert!(refused > 100 && read > 100, "{refused} opens failed, {read} succeeded");
 }
 
 #[test]
@@ -284,7 +284,7 @@ fn a_second_opener_is_told_of_the_lock() {
     assert!(matches!(second, Err(bolt::Error::Locked { .. })));
 }
 
-/// Deep trees (small pages, long keys), filled and then thinned by ranges, so that whole levels merge away.
+/// Builds deep trees from small pages and long keys, then deletes key ranges so that whole levels are merged away.
 #[test]
 fn deep_trees_grow_and_shrink() {
     for seed in 1..6 {
@@ -331,7 +331,7 @@ fn a_sweep_writes_only_where_it_deletes() {
     let mut tx = db.begin().unwrap();
     tx.sweep(b"key", b"", &mut |key, _| if key == b"05000" { Verdict::Delete } else { Verdict::Keep }).unwrap();
     tx.commit().unwrap();
-    assert!(db.size() - before <= 4 * 4096, "a leaf, two branches and the root of buckets");
+    assert!(db.size() - before <= 4 * 4096, "expected at most 4 new pages: a leaf, two branches and the root bucket");
     assert_eq!(content(&db.view())[&b"key"[..]].len(), 9999);
 }
 
@@ -364,7 +364,7 @@ fn a_copy_and_an_image_hold_the_same_content() {
     assert!(content(&image.view()) == map);
 }
 
-/// A transaction is in memory as a whole, so one of large values must not have thousands of them.
+/// A transaction is held in memory, so a copy must limit its size in bytes as well as in keys.
 #[test]
 fn a_copy_of_large_values_takes_many_commits() {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX }).shared();
@@ -379,12 +379,12 @@ fn a_copy_of_large_values_takes_many_commits() {
     let copy = Db::open(disk, Path::new("/copy"), options).unwrap();
     let before = copy.view().txid();
     db.copy_to(&copy, &|_| ()).unwrap();
-    // 16, 16 and 8 values, and the last commit, which writes nothing new.
+    // Three commits of 16, 16 and 8 values, plus the final empty commit.
     assert_eq!(copy.view().txid() - before, 4);
     assert!(content(&copy.view()) == content(&db.view()));
 }
 
-/// Dropped before its end, or refused by a full disk: the pages that it had taken are free again.
+/// A transaction that is dropped or fails on a full disk returns its pages to the freelist.
 #[test]
 fn transactions_that_come_to_nothing_leave_no_trace() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
@@ -398,7 +398,7 @@ fn transactions_that_come_to_nothing_leave_no_trace() {
         for n in 0..rng.below(600) {
             dropped.delete(b"key", format!("{n:04}").as_bytes()).unwrap();
         }
-        assert_eq!((db.size(), db.in_use_bytes()), sizes, "of the last commit");
+        assert_eq!((db.size(), db.in_use_bytes()), sizes, "sizes must reflect the last commit");
         drop(dropped);
         let full = rng.below(2) == 0;
         if full {
@@ -419,7 +419,7 @@ fn transactions_that_come_to_nothing_leave_no_trace() {
     }
 }
 
-/// One damaged number must not have the whole database read into memory.
+/// A corrupted overflow count must not cause the whole database to be read into memory.
 #[test]
 fn overflow_pages_that_nobody_asked_for_are_refused() {
     let sim = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
@@ -437,7 +437,7 @@ fn overflow_pages_that_nobody_asked_for_are_refused() {
     };
     let mut refused = 0;
     for id in (4..100).filter(is_small_leaf) {
-        // 512 pages more.
+        // Add 512 to the page's overflow count.
         sim.corrupt(Path::new("/db"), id * 4096 + 13, 2);
         match Db::open(disk.clone(), Path::new("/db"), options(4096)) {
             Err(bolt::Error::Corrupt { page, offset: 12, what }) if what.contains("overflow pages for") => {
@@ -445,7 +445,7 @@ fn overflow_pages_that_nobody_asked_for_are_refused() {
                 refused += 1;
             }
             Err(e) => panic!("{e}"),
-            // Nothing leads there now.
+            // The corrupted page is no longer reachable.
             Ok(_) => {}
         }
         sim.corrupt(Path::new("/db"), id * 4096 + 13, 2);
@@ -488,7 +488,7 @@ fn a_bucket_is_removed_with_all_its_pages() {
     assert!(content(&db.view()) == map && !db.view().bucket_exists(b"key").unwrap());
 }
 
-/// Adds `n` keys of 1000 bytes, or replaces them.
+/// Inserts or overwrites `n` keys with 1000-byte values.
 fn rewrite(db: &Db, n: usize, byte: u8) {
     let mut tx = db.begin().unwrap();
     tx.create_bucket(b"key").unwrap();
@@ -511,7 +511,7 @@ fn an_image_holds_pages_until_its_rest_is_copied() {
         rewrite(&db, 500, *byte);
     }
     let held = image.held_bytes();
-    assert!(held > 4 * 500 * 1000, "all that was replaced is kept, and {held} bytes are");
+    assert!(held > 4 * 500 * 1000, "all overwritten pages must be pinned, but only {held} bytes are");
     let grown = db.size();
 
     let copy = Path::new("/copy");
@@ -522,7 +522,7 @@ fn an_image_holds_pages_until_its_rest_is_copied() {
     image.move_to(&*disk, copy, from, &|bytes| paced.set(paced.get() + bytes)).unwrap();
     assert_eq!(paced.get() as u64, image.len() - from);
     assert!(!disk.exists(copy).unwrap() && image.is_copy() && image.held_bytes() == 0);
-    // What is freed from now on is used again.
+    // Pages freed from now on are reused.
     for byte in b"fghi" {
         rewrite(&db, 500, *byte);
     }
@@ -533,7 +533,7 @@ fn an_image_holds_pages_until_its_rest_is_copied() {
     let sent = disk.open(Path::new("/sent"), OpenOptions::create_new()).unwrap();
     sent.write_at(&[first, rest].concat(), 0).unwrap();
     let sent = Db::open(disk.clone(), Path::new("/sent"), options(4096)).unwrap();
-    assert!(content(&sent.view()) == expected, "the image is the view's, wherever it is read from");
+    assert!(content(&sent.view()) == expected, "spilling must not change the snapshot's contents");
     assert!(image.read_at(&mut [0], from - 1).is_err() && image.read_at(&mut [0], image.len()).is_err());
 }
 
@@ -543,7 +543,7 @@ fn an_image_that_cannot_be_copied_stays_as_it_was() {
     let db = open(&disk, 4096);
     rewrite(&db, 50, b'a');
     let mut image = db.view().image();
-    assert!(image.move_to(&*disk, Path::new("/no/such/folder/copy"), 0, &|_| ()).is_err());
+    assert!(image.move_to(&*disk, Path::new("/no/such/dir/copy"), 0, &|_| ()).is_err());
     let mut whole = vec![0; image.len() as usize];
     image.read_at(&mut whole, 0).unwrap();
     assert!(!image.is_copy() && whole.windows(1000).any(|bytes| bytes == [b'a'; 1000]));

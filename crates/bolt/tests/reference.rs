@@ -1,4 +1,4 @@
-//! `bbolt check` on files of ours; needs the reference binaries (`OXETCD_REFERENCE`).
+//! Runs `bbolt check` on files written by this crate. Requires the reference binaries (`OXETCD_REFERENCE`).
 
 #![allow(clippy::disallowed_methods, reason = "the reference tools read real files")]
 
@@ -42,8 +42,8 @@ fn churn(path: &Path, page_size: u32, seed: u64) {
 #[test]
 fn bbolt_check_finds_nothing_wrong_with_our_files() {
     let Some(reference) = std::env::var_os("OXETCD_REFERENCE") else {
-        // Not `println!`: of a test that passes nobody would see that.
-        drop(writeln!(std::io::stderr(), "SKIPPED: OXETCD_REFERENCE names no folder of reference binaries"));
+        // Write to stderr directly, because the test harness hides `println!` output of passing tests.
+        drop(writeln!(std::io::stderr(), "SKIPPED: OXETCD_REFERENCE is not set to a directory of reference binaries"));
         return;
     };
     for (seed, page_size) in [(1, 4096), (2, 4096), (3, 16_384), (4, 65_536)] {

@@ -1,4 +1,4 @@
-//! One call: an endpoint, metadata, a deadline, and another attempt where that is safe.
+//! The `Client` type and call execution: endpoint selection, metadata, deadlines and safe retries.
 
 use crate::cause::{Cause, Failure, Failures};
 use crate::codec::Codec;
@@ -22,62 +22,62 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status, Streaming};
 
-/// How often a call is sent again at most, and the wait between rounds (clientv3's defaults).
+/// Maximum number of attempts per call (clientv3's default).
 const ATTEMPTS_MAX: usize = 100;
+/// Delay between rounds of attempts (clientv3's default).
 const ROUND_WAIT: Duration = Duration::from_millis(25);
-/// How often a call that is refused for its token logs in at most. More than once, because a member of Go's refuses a new
-/// token while it is one entry behind the one that the token came with.
+/// Maximum number of logins for a call whose token is rejected. One is not enough, because a Go etcd member rejects a new token until it has applied the entry that issued the token.
 const LOGINS_MAX: u32 = 6;
-/// The API version that the server is told (clientv3 `version.APIVersion`).
+/// API version sent in the request metadata (clientv3's `version.APIVersion`).
 const API_VERSION: &str = "3.7";
 
-/// A method of the service.
+/// A gRPC method and its retry policy.
 #[derive(Clone, Copy, Debug)]
 pub struct Method {
-    /// `/package.Service/Method`.
+    /// Request path, in the form `/package.Service/Method`.
     pub path: &'static str,
-    /// It may be sent again when nobody knows what became of the first one.
+    /// Whether the request is safe to resend when the outcome of an earlier attempt is unknown.
     pub repeatable: bool,
 }
 
-/// An attempt that begins or has failed, for whoever logs it.
+/// The start or failure of one attempt of a call, passed to the `Observer` for logging.
 #[derive(Clone, Debug)]
 pub struct Attempt {
-    /// What the client was told to reach: its first endpoint, as grpc-go's targets name it.
+    /// The client's first endpoint, formatted as a grpc-go target.
     pub target: String,
-    /// Remote and local address, where there was a connection.
+    /// Remote and local address, if a connection was established.
     pub peer: Option<(String, String)>,
-    /// [`Method::path`].
+    /// Path of the gRPC method ([`Method::path`]).
     pub method: &'static str,
-    /// How many came before it for the same call.
+    /// Number of earlier attempts of the same call.
     pub attempt: usize,
-    /// gRPC's text; `None`: it begins.
+    /// The error in grpc-go's format, or `None` if the attempt is starting.
     pub error: Option<String>,
 }
 
-/// A client. Clones share connections and token.
+/// An etcd v3 client. Clones share connections and the auth token.
 #[derive(Clone, Debug)]
 pub struct Client {
     pool: Arc<Pool>,
     pub(crate) speaker: Arc<Speaker>,
     deadline: Option<Instant>,
     require_leader: bool,
-    /// Where its keys are; `None`: anywhere.
+    /// Prefix applied to all keys, if any.
     pub(crate) namespace: Option<Namespace>,
 }
 
-/// Messages from the server, until it ends the stream.
+/// A stream of response messages from the server.
 #[derive(Debug)]
 pub struct Stream<R> {
     inner: Streaming<R>,
-    /// Of the client that opened it.
+    /// Deadline of the client that opened the stream.
     deadline: Option<Instant>,
     link: Arc<Link>,
     failures: Failures,
     leave: Option<(Namespace, Leave<R>)>,
 }
 
-/// Takes a namespace off a message.
+/// Function that strips a namespace prefix from the keys of a message.
 type Leave<R> = fn(&Namespace, &mut R);
 
 /// Returns whether a transport error is only the call's deadline expiring.
@@ -89,15 +89,15 @@ fn timed_out(status: &Status, deadline: Option<Instant>) -> bool {
 }
 
 impl<R> Stream<R> {
-    /// The same stream, whose messages lose a namespace.
+    /// Makes the stream strip the prefix of `namespace`, if any, from each message.
     pub(crate) fn leaving(self, namespace: &Option<Namespace>, leave: Leave<R>) -> Stream<R> {
         Stream { leave: namespace.clone().map(|namespace| (namespace, leave)), ..self }
     }
 
-    /// The next message; `None` at the end.
+    /// Returns the next message, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// The server's status, *unavailable* when the connection broke, or that the client's time is over.
+    /// Returns the server's error, `Unavailable` if the connection broke, or `DeadlineExceeded`.
     pub async fn next(&mut self) -> Result<Option<R>, Error> {
         let message = within(self.deadline, self.inner.message()).await;
         let Some(message) = message.filter(|m| !m.as_ref().is_err_and(|status| timed_out(status, self.deadline)))
@@ -118,10 +118,10 @@ impl<R> Stream<R> {
 }
 
 impl Client {
-    /// Sets up a client and, with a user, fetches its token. Connections come up with the first call.
+    /// Creates a client and logs in if a user is configured. Connections are established by the first call.
     ///
     /// # Errors
-    /// No endpoints, files of TLS that are no good, or a refused user.
+    /// Fails if there are no endpoints, the TLS files are invalid, or authentication fails.
     pub async fn connect(config: Config) -> Result<Client, Error> {
         let (client, dial_timeout) = (Client::new(&config)?, config.dial_timeout);
         if config.token.is_none() {
@@ -131,11 +131,10 @@ impl Client {
         Ok(client)
     }
 
-    /// Sets up a client that logs in when it is first refused for want of a token: some answers need none, and without a
-    /// leader nobody gets one.
+    /// Creates a client that defers login until a call is rejected for lack of a token. This is useful because some calls need no token, and a cluster without a leader cannot issue one.
     ///
     /// # Errors
-    /// No endpoints, or files of TLS that are no good.
+    /// Fails if there are no endpoints or the TLS files are invalid.
     pub fn new(config: &Config) -> Result<Client, Error> {
         if config.endpoints.is_empty() {
             return Err(Error::NoEndpoints);
@@ -151,33 +150,32 @@ impl Client {
         Ok(Client { pool: Arc::new(pool), speaker, deadline: None, require_leader: false, namespace: None })
     }
 
-    /// A client whose calls all end at the same moment, so long from now.
+    /// Returns a client whose calls all share one deadline, `timeout` from now.
     pub fn with_timeout(&self, timeout: Duration) -> Client {
         Client { deadline: Some(Instant::now() + timeout), ..self.clone() }
     }
 
-    /// The same client, whose calls take as long as they take.
+    /// Returns a client whose calls have no deadline.
     pub(crate) fn without_deadline(&self) -> Client {
         Client { deadline: None, ..self.clone() }
     }
 
-    /// Whether another client speaks for the same user, as clones do.
+    /// Returns whether `other` authenticates as the same user, as clones do.
     pub(crate) fn is_same_user(&self, other: &Client) -> bool {
         Arc::ptr_eq(&self.speaker, &other.speaker) || self.speaker.token() == other.speaker.token()
     }
 
-    /// Waits for something no longer than this client's calls may take.
+    /// Runs `future`, failing with `DeadlineExceeded` at the client's deadline.
     pub(crate) async fn in_time<T>(&self, what: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         within(self.deadline, what).await.unwrap_or(Err(Error::DeadlineExceeded))
     }
 
-    /// A client whose calls and watches fail when the endpoint has no leader.
+    /// Returns a client whose calls and watches fail when the endpoint has no leader.
     pub fn with_leader_required(&self) -> Client {
         Client { require_leader: true, ..self.clone() }
     }
 
-    /// The same client, whose keys all begin with `prefix` without it being said: those of its watches, sessions, locks,
-    /// elections and mirrors, too. In a namespace this makes one within it.
+    /// Returns a client that transparently prepends `prefix` to all keys, including those of watches, sessions, locks, elections and mirrors. Namespaces can be nested.
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), client::Error> {
@@ -195,24 +193,24 @@ impl Client {
         Client { namespace: Some(Namespace::new(prefix)), ..self.clone() }
     }
 
-    /// The same client, speaking for whom this token is; `None`: for nobody.
+    /// Returns a client that authenticates with `token`, or sends no token if it is `None`.
     pub fn with_token(&self, token: Option<String>) -> Client {
         Client { speaker: Arc::new(Speaker::new(None, token)), ..self.clone() }
     }
 
-    /// A client of the same cluster that asks one endpoint only.
+    /// Returns a client that uses only `endpoint`.
     pub fn only(&self, endpoint: &str) -> Client {
         let config = Config { endpoints: vec![endpoint.to_owned()], ..self.pool.config().clone() };
         Client { pool: Arc::new(Pool::new(&config)), ..self.clone() }
     }
 
-    /// The same client, with connections of its own, whose failed attempts are told to this observer.
+    /// Returns a client with its own connections that reports its attempts to `observer`.
     pub fn with_observer(&self, observer: Observer) -> Client {
         let config = Config { observer: Some(observer), ..self.pool.config().clone() };
         Client { pool: Arc::new(Pool::new(&config)), ..self.clone() }
     }
 
-    /// The same client with connections of its own.
+    /// Returns a clone that does not share connections with this client.
     pub fn apart(&self) -> Client {
         Client { pool: Arc::new(Pool::new(self.pool.config())), ..self.clone() }
     }
@@ -221,17 +219,17 @@ impl Client {
         crate::dial::attempt_timeout(self.pool.config(), false)
     }
 
-    /// The endpoints it was set up with.
+    /// Returns the configured endpoints.
     pub fn endpoints(&self) -> &[String] {
         &self.pool.config().endpoints
     }
 
-    /// What was found at the endpoints where the last call failed, or an attempt of it.
+    /// Returns the failure cause of each endpoint where the last call, or one of its attempts, failed.
     pub fn failures(&self) -> Vec<Failure> {
         self.pool.config().failures.list()
     }
 
-    /// Notes a cause that an answer told, at all endpoints of this client.
+    /// Records `cause` for all endpoints of this client, for a problem that the caller found in a response.
     pub fn note(&self, cause: &Cause) {
         for endpoint in self.pool.endpoints() {
             self.pool.config().failures.note(&endpoint, cause.clone());
@@ -249,11 +247,12 @@ impl Client {
         self.pool.config().failures.note(&link.endpoint, cause);
     }
 
-    /// Asks the cluster who its members are, and those from now on (clientv3 `Client.Sync`). Clones ask them, too. Learners
-    /// and members that have not started are left out; where nobody is left, nothing changes. Answers whom it asks now.
+    /// Replaces the endpoints of this client and its clones with the client URLs of the current members (clientv3's `Client.Sync`), and returns the endpoints now in use.
+    ///
+    /// Learners and members that have not started are skipped. If no member remains, the endpoints are unchanged.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn sync(&self) -> Result<Vec<String>, Error> {
         let listed = self.member_list(pb::MemberListRequest { linearizable: true }).await?;
         let serving = listed.members.into_iter().filter(|member| !member.name.is_empty() && !member.is_learner);
@@ -264,7 +263,7 @@ impl Client {
         Ok(self.pool.endpoints())
     }
 
-    /// Fetches a token. A server without authentication is no error.
+    /// Fetches an auth token. Succeeds without one if auth is disabled on the server.
     async fn authenticate(&self) -> Result<(), Error> {
         let Some((name, password)) = self.speaker.user.clone() else { return Ok(()) };
         let method = Method { path: "/etcdserverpb.Auth/Authenticate", repeatable: true };
@@ -279,7 +278,7 @@ impl Client {
         }
     }
 
-    /// Logs in again, unless somebody did since `logins` were counted.
+    /// Logs in again, unless another task has done so since the login count was `logins`.
     pub(crate) async fn log_in_after(&self, logins: u64) -> Result<(), Error> {
         let Some(_turn) = within(self.deadline, self.speaker.turn.lock()).await else {
             return Err(Error::DeadlineExceeded);
@@ -290,10 +289,10 @@ impl Client {
         }
     }
 
-    /// Sends a request and answers the reply; again on another endpoint where that is safe.
+    /// Sends a unary request and returns the response, retrying on another endpoint when that is safe.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn unary<Q, R>(&self, method: Method, request: Q) -> Result<R, Error>
     where
         Q: Message + Clone,
@@ -312,7 +311,7 @@ impl Client {
         }
     }
 
-    /// The same for a call that was refused for its token so many times before: it waits longer each time.
+    /// Refreshes the token after a delay that grows exponentially with `rejections`, the number of earlier token rejections of this call.
     async fn log_in_again(&self, logins: u64, refused: u32) -> Result<(), Error> {
         let wait = ROUND_WAIT * ((1 << refused) - 1);
         if within(self.deadline, tokio::time::sleep(wait)).await.is_none() {
@@ -341,7 +340,7 @@ impl Client {
                 return Err(Error::DeadlineExceeded);
             }
             attempt += 1;
-            // Without a connection all endpoints have been tried, patiently.
+            // A failure without a connection is final, because the pool has already waited for all endpoints.
             let is_transient = (method.repeatable || unsent) && status.code() == Code::Unavailable;
             if !(is_transient || self.is_worth_resending(&status)) || link.is_none() || attempt == ATTEMPTS_MAX {
                 return Err(status.into());
@@ -396,10 +395,10 @@ impl Client {
         }
     }
 
-    /// Opens a stream of answers to one request.
+    /// Starts a server-streaming call.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn server_stream<Q, R>(&self, method: Method, request: Q) -> Result<Stream<R>, Error>
     where
         Q: Message + Clone,
@@ -424,10 +423,10 @@ impl Client {
         }
     }
 
-    /// Opens a stream both ways.
+    /// Starts a bidirectional streaming call.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn stream<Q, R>(
         &self,
         method: Method,
@@ -483,7 +482,7 @@ impl Client {
         Failed { status, link: Some(link), unsent: false, over: true }
     }
 
-    /// A connection to whichever endpoint is next.
+    /// Returns a connection to the next available endpoint, waiting for one if necessary.
     pub(crate) async fn link(&self) -> Result<Arc<Link>, Status> {
         let patience = self.pool.config().connect_patience.map(|patience| Instant::now() + patience);
         if let Some(until) = patience.filter(|until| self.deadline.is_none_or(|deadline| *until < deadline)) {
@@ -506,7 +505,7 @@ impl Client {
             .max_encoding_message_size(usize::MAX)
     }
 
-    /// Adds the metadata of clientv3: version, token, and whether a leader is needed.
+    /// Builds a request with clientv3's metadata: API version, auth token, and whether a leader is required.
     fn request<T>(&self, message: T) -> Result<Request<T>, Status> {
         let mut request = Request::new(message);
         let metadata = request.metadata_mut();
@@ -515,7 +514,7 @@ impl Client {
             metadata.insert("hasleader", MetadataValue::from_static("true"));
         }
         if let Some(token) = self.speaker.token() {
-            let token = token.parse().map_err(|_| Status::invalid_argument("the token is no header value"))?;
+            let token = token.parse().map_err(|_| Status::invalid_argument("auth token is not a valid header value"))?;
             metadata.insert("token", token);
         }
         if let Some(deadline) = self.deadline {

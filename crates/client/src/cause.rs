@@ -1,7 +1,6 @@
-//! Why an endpoint was of no use: what was found, as a value, so that whoever talks to people can say what to do.
+//! Structured causes of endpoint failures, from which tools such as etcdctl derive hints for the user.
 //!
-//! One cause an endpoint, the last one. A call that ends well forgets the causes of the endpoints that it had to choose
-//! from: what is left after a failed call is of that call.
+//! Only the latest cause is kept for each endpoint. A successful call clears the causes of all endpoints it could have used, so the causes present after a failed call belong to that call.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -10,80 +9,80 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
 
-/// Endpoints whose causes are kept; later ones are dropped. A cluster has seven members at most.
+/// Maximum number of endpoints with a recorded cause. Further endpoints are ignored. Clusters normally have at most seven members.
 const ENDPOINTS_MAX: usize = 64;
-/// Bytes of a text of the server's that is kept.
+/// Maximum length of a recorded error message, in bytes.
 const TEXT_BYTES_MAX: usize = 4096;
 
-/// What was found at an endpoint.
+/// The reason why a connection or call to an endpoint failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Cause {
-    /// The name has no address, or there is no telling.
+    /// The host name could not be resolved.
     Unresolved(String),
-    /// No process listens there.
+    /// The connection was refused because no process listens on the address.
     Refused,
-    /// There is no socket file of that name.
+    /// The Unix socket file does not exist.
     NoSocket,
-    /// The network does not lead there; the system's text.
+    /// The host or network is unreachable. Holds the OS error text.
     Unreachable(String),
-    /// No connection within this time.
+    /// No connection was established within the given timeout.
     DialTimeout(Duration),
-    /// TLS was begun, and the answer was none of TLS.
+    /// The client started a TLS handshake, but the server did not respond with TLS.
     NotTls,
-    /// Plain text was begun, and the answer was one of TLS.
+    /// The client used plaintext, but the server responded with TLS.
     SpeaksTls,
-    /// The answer was one of HTTP/1.1.
+    /// The server responded with HTTP/1 instead of HTTP/2.
     SpeaksHttp1,
-    /// The connection was closed before the server said a word.
+    /// The connection was closed before the server sent any data.
     Closed,
-    /// The connection was taken, and nothing came within this time.
+    /// The server accepted the connection, but sent nothing within the given timeout.
     Mute(Duration),
-    /// Nobody who is trusted signed the server's certificate.
+    /// The server's certificate is not signed by a trusted CA.
     UnknownAuthority(Option<tls::Shown>),
-    /// The time of the server's certificate is over, or has not come.
+    /// The server's certificate has expired or is not yet valid.
     OutOfTime(tls::Shown),
-    /// The server's certificate is for others.
+    /// The server's certificate is not valid for the host name.
     WrongName {
-        /// Who was wanted.
+        /// Host name that the client expected.
         host: String,
-        /// What the server's certificate says.
+        /// Details of the certificate that the server presented.
         shown: tls::Shown,
     },
-    /// The server refused the handshake; the alert of TLS in Go's words.
+    /// The server rejected the TLS handshake. Holds Go's text for the TLS alert.
     Alert(String),
-    /// A connection stands, and the call's time was over before its answer came.
+    /// The client was connected, but the deadline expired before the response arrived.
     NoAnswer,
-    /// The server answered with an error.
+    /// The server returned an error.
     Refusal {
-        /// gRPC's.
+        /// The gRPC status code.
         code: Code,
-        /// The server's text.
+        /// The server's error message.
         message: String,
-        /// Of the request, encoded.
+        /// Encoded size of the request, in bytes.
         request_bytes: usize,
     },
-    /// The connection broke amid a call.
+    /// The connection broke during a call.
     Broken(String),
-    /// All else, in the words of the error.
+    /// Any other failure. Holds the error text.
     Other(String),
 }
 
-/// An endpoint, and what was found there.
+/// An endpoint and the cause of its latest failure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// As the configuration names it.
+    /// The endpoint as written in the configuration.
     pub endpoint: String,
-    /// What the last call there ended with.
+    /// Why the last call to the endpoint failed.
     pub cause: Cause,
 }
 
-/// The last cause of each endpoint. Clones share them, as do the clients that are made of one another.
+/// The latest failure cause of each endpoint. Shared between clones, and between clients derived from one another.
 #[derive(Clone, Debug, Default)]
 pub struct Failures(Arc<Mutex<BTreeMap<String, Cause>>>);
 
 impl Failures {
-    /// Remembers a cause.
+    /// Records the failure cause of `endpoint`, replacing any earlier one.
     pub fn note(&self, endpoint: &str, cause: Cause) {
         let mut causes = self.0.lock();
         if causes.len() < ENDPOINTS_MAX || causes.contains_key(endpoint) {
@@ -91,7 +90,7 @@ impl Failures {
         }
     }
 
-    /// Remembers a cause where there is none yet.
+    /// Records the failure cause of `endpoint` unless it already has one.
     pub(crate) fn note_first(&self, endpoint: &str, cause: Cause) {
         let is_known = self.0.lock().contains_key(endpoint);
         if !is_known {
@@ -99,7 +98,7 @@ impl Failures {
         }
     }
 
-    /// Forgets what was found at these endpoints.
+    /// Clears the recorded causes of `endpoints`.
     pub fn forget<'a>(&self, endpoints: impl IntoIterator<Item = &'a String>) {
         let mut causes = self.0.lock();
         for endpoint in endpoints {
@@ -107,12 +106,12 @@ impl Failures {
         }
     }
 
-    /// Whether nothing is remembered.
+    /// Returns whether no failure is recorded.
     pub fn is_empty(&self) -> bool {
         self.0.lock().is_empty()
     }
 
-    /// What is remembered, by endpoint.
+    /// Returns the recorded failures, sorted by endpoint.
     pub fn list(&self) -> Vec<Failure> {
         let causes = self.0.lock();
         causes.iter().map(|(endpoint, cause)| Failure { endpoint: endpoint.clone(), cause: cause.clone() }).collect()
@@ -120,12 +119,12 @@ impl Failures {
 }
 
 impl Cause {
-    /// A row of etcd's error table, where a member is in that state and did not have to say so.
+    /// Creates the cause for a standard etcd error that the caller inferred from a member's state instead of receiving it.
     pub fn refusal(row: &api::Error) -> Cause {
         Cause::Refusal { code: Code::from_i32(row.code() as i32), message: row.message().to_owned(), request_bytes: 0 }
     }
 
-    /// With texts that are not longer than anybody reads.
+    /// Truncates the message to `TEXT_BYTES_MAX`.
     fn bounded(mut self) -> Cause {
         let text = match &mut self {
             Cause::Unresolved(text)
@@ -143,7 +142,7 @@ impl Cause {
         self
     }
 
-    /// Of a connection that the system would not make.
+    /// Classifies an OS error from `connect`.
     pub(crate) fn of_connect(e: &io::Error) -> Cause {
         match e.kind() {
             io::ErrorKind::ConnectionRefused => Cause::Refused,
@@ -155,7 +154,7 @@ impl Cause {
         }
     }
 
-    /// Of a handshake with who had to be `host`.
+    /// Classifies a failed TLS handshake with `host`.
     pub(crate) fn of_handshake(host: &str, failed: tls::Failed) -> Cause {
         use tls::Reason;
         match (failed.reason, failed.shown) {
@@ -169,7 +168,7 @@ impl Cause {
         }
     }
 
-    /// Of a connection that ended, with this text, before the server had said anything of HTTP/2.
+    /// Classifies a read error that occurred before the server's HTTP/2 preface arrived.
     pub(crate) fn of_silence(why: &str) -> Cause {
         match tls::alert(why) {
             Some(alert) => Cause::Alert(alert.to_owned()),
@@ -177,9 +176,9 @@ impl Cause {
         }
     }
 
-    /// Of a server's first bytes, where they are none of HTTP/2.
+    /// Detects from the server's first bytes that it uses TLS or HTTP/1 instead of HTTP/2.
     pub(crate) fn of_first_bytes(bytes: &[u8]) -> Option<Cause> {
-        /// The records of TLS that a server may begin with: alert, handshake.
+        /// TLS record types that a server may send first: alert and handshake.
         const RECORDS: [u8; 2] = [0x15, 0x16];
         match bytes {
             [kind, 3, ..] if RECORDS.contains(kind) => Some(Cause::SpeaksTls),
@@ -223,7 +222,7 @@ mod tests {
     fn a_servers_first_bytes_tell_what_it_speaks() {
         assert_eq!(Cause::of_first_bytes(&[0x15, 3, 1, 0, 2, 2, 70]), Some(Cause::SpeaksTls));
         assert_eq!(Cause::of_first_bytes(b"HTTP/1.0 400 Bad Request"), Some(Cause::SpeaksHttp1));
-        // SETTINGS.
+        // An HTTP/2 SETTINGS frame.
         assert_eq!(Cause::of_first_bytes(&[0, 0, 18, 4, 0, 0, 0, 0, 0]), None);
         assert_eq!(Cause::of_first_bytes(&[]), None);
     }

@@ -1,24 +1,22 @@
-//! How a client is set up, and what an endpoint's text means.
+//! Client configuration and endpoint parsing.
 
 use crate::call::Attempt;
 use crate::cause::Failures;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Messages up to this size are sent unless told otherwise (clientv3 `defaultClientMaxSendSize`): 2 MiB.
+/// Default maximum request size: 2 MiB, as in clientv3.
 pub const SEND_BYTES_MAX: usize = 2 << 20;
 
-/// Told of every attempt, when it begins and when it fails.
+/// Callback invoked when an attempt of a call starts and when it fails.
 pub type Observer = Arc<dyn Fn(&Attempt) + Send + Sync>;
 
-/// A client's settings.
+/// Client configuration.
 #[derive(Clone)]
 pub struct Config {
-    /// `host:port`, `http://host:port`, `https://host:port`, `unix:path`, `unixs:path`; tried in turn. The first one's
-    /// scheme says for all of them whether TLS is spoken.
+    /// Endpoints, tried in turn: `host:port`, `http://host:port`, `https://host:port`, `unix:path` or `unixs:path`. The scheme of the first endpoint decides for all of them whether TLS is used.
     pub endpoints: Vec<String>,
-    /// Files and rules of TLS. Without, TLS is spoken where a scheme asks for it only, and the operating system's
-    /// authorities are trusted.
+    /// TLS files and options. If `None`, TLS is used only when the scheme requires it, with the operating system's CAs.
     pub tls: Option<tls::Settings>,
     /// Time limit for the initial login and for the first attempt to connect to an endpoint. Zero means no limit on
     /// the login. If this is zero, and after an attempt has timed out, attempts get at least 20 s, as in grpc-go.
@@ -26,24 +24,23 @@ pub struct Config {
     /// Interval between pings on an idle connection, raised to at least 10 s as in grpc-go. `None` or zero disables
     /// pings.
     pub keepalive_time: Option<Duration>,
-    /// How long the answer to a ping may take before the connection counts as broken. Zero means 20 s, as in grpc-go.
+    /// Time to wait for a ping response before the connection is considered broken. Zero means 20 s, as in grpc-go.
     pub keepalive_timeout: Duration,
-    /// Pings also while nothing is asked.
+    /// Whether to send keepalive pings even when no call is active.
     pub keepalive_idle: bool,
-    /// How long a call waits for an endpoint to be connected, then to be *unavailable*; `None`: as long as its deadline
-    /// allows.
+    /// How long a call waits for a connection before it fails with `Unavailable`. If `None`, it waits until its deadline.
     pub connect_patience: Option<Duration>,
-    /// Largest request that is sent, bytes.
+    /// Maximum request size, in bytes.
     pub send_bytes_max: usize,
-    /// Largest answer that is taken, bytes.
+    /// Maximum response size, in bytes.
     pub recv_bytes_max: usize,
-    /// Name and password; a token is fetched before the first request.
+    /// User name and password, used to fetch a token before the first request.
     pub user: Option<(String, String)>,
-    /// A token that is there already.
+    /// An existing auth token to send with requests.
     pub token: Option<String>,
-    /// Who is told of attempts.
+    /// Callback notified of each attempt of a call.
     pub observer: Option<Observer>,
-    /// Where the last cause of each endpoint is written down.
+    /// Receives the latest failure cause of each endpoint.
     pub failures: Failures,
 }
 
@@ -73,28 +70,28 @@ impl std::fmt::Debug for Config {
     }
 }
 
-/// Where an endpoint's text leads.
+/// The network address of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Address {
-    /// `host:port`.
+    /// A TCP address, as `host:port`.
     Tcp(String),
-    /// A socket file.
+    /// The path of a Unix socket.
     Unix(String),
 }
 
-/// What an endpoint's scheme says about TLS.
+/// Whether an endpoint's scheme requires TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Demand {
-    /// `http`.
+    /// Never use TLS (scheme `http`).
     Plain,
-    /// `https`, `unixs`.
+    /// Always use TLS (schemes `https` and `unixs`).
     Tls,
-    /// None, `unix`: TLS if it is set up.
+    /// Use TLS if it is configured (scheme `unix`, or no scheme).
     Either,
 }
 
 impl Demand {
-    /// Reads an endpoint's scheme by clientv3's rules (`endpoint.RequiresCredentials`).
+    /// Returns the mode for an endpoint's scheme, by clientv3's rules (`endpoint.RequiresCredentials`).
     pub fn of(endpoint: &str) -> Demand {
         let scheme = endpoint.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
         match scheme.as_deref() {
@@ -107,7 +104,7 @@ impl Demand {
 }
 
 impl Address {
-    /// Reads an endpoint by clientv3's rules: a path behind `host:port` is ignored.
+    /// Parses an endpoint by clientv3's rules. A path after `host:port` is ignored.
     pub fn parse(endpoint: &str) -> Address {
         if let Some(path) = endpoint.strip_prefix("unix:").or_else(|| endpoint.strip_prefix("unixs:")) {
             return Address::Unix(path.strip_prefix("//").unwrap_or(path).to_owned());
@@ -120,7 +117,7 @@ impl Address {
         Address::Tcp(go::Url::parse(endpoint).map_or_else(lenient, |url| url.host))
     }
 
-    /// The text without its scheme, as gRPC names the target.
+    /// Returns the address without a scheme, as used in a gRPC target.
     pub fn authority(&self) -> &str {
         match self {
             Address::Tcp(text) | Address::Unix(text) => text,
@@ -145,10 +142,10 @@ impl Address {
 }
 
 impl Config {
-    /// What connections are secured with; `None`: nothing.
+    /// Builds the TLS client, or returns `None` if connections are plaintext.
     ///
     /// # Errors
-    /// In Go's words: files that are no good, or nobody to trust.
+    /// Returns Go's error text if the TLS files are invalid or there is no trusted CA.
     pub(crate) fn secure(&self) -> Result<Option<tls::Client>, String> {
         let demand = self.endpoints.first().map_or(Demand::Either, |endpoint| Demand::of(endpoint));
         let settings = match (demand, &self.tls) {

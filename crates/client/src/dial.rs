@@ -1,8 +1,6 @@
-//! One connection: dialled here, so that addresses and failures can be told as Go's client tells them, then handed to
-//! tonic. A connection that broke is never mended behind our back; the pool dials anew.
+//! Establishes a single connection and hands it to tonic. Dialing here lets the client report addresses and failures as Go's client does. tonic never reconnects a broken connection; the pool dials a new one.
 //!
-//! A connection counts as up once the server's first bytes, its HTTP/2 preface, are here, as in grpc-go: before that nobody
-//! knows that a server takes our certificate (TLS 1.3), or that somebody is at home behind an open port.
+//! As in grpc-go, a connection is ready only after the server's HTTP/2 preface arrives. Until then, the server may still reject the client certificate (TLS 1.3), or the process behind the open port may be unresponsive.
 
 use crate::cause::Cause;
 use crate::config::{Address, Config};
@@ -21,7 +19,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::oneshot;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-/// gRPC raises shorter intervals between pings to this, because servers punish more.
+/// Minimum keepalive ping interval, as in grpc-go. Servers disconnect clients that ping too often.
 const KEEPALIVE_MIN: Duration = Duration::from_secs(10);
 /// grpc-go's `defaultClientKeepaliveTimeout`.
 const KEEPALIVE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
@@ -29,15 +27,14 @@ const KEEPALIVE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 const CONNECT_TIMEOUT_MIN: Duration = Duration::from_secs(20);
 /// grpc-go's DNS resolver uses this port for a proxy that has none, whatever its scheme.
 const PROXY_PORT_DEFAULT: &str = "443";
-/// A connection that says nothing for so long is asked whether it is still there.
+/// Idle time after which TCP keepalive probes start.
 const IDLE: Duration = Duration::from_secs(60);
-/// Receive windows: a large answer must not wait for window updates at each 64 KiB.
+/// HTTP/2 receive window per stream, raised so that a large response does not wait for a window update every 64 KiB.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
-/// The largest that HTTP/2 allows. Unread streams count against it, so a smaller one lets a few of them stall every other call
-/// on the connection, which in the grpc-proxy belongs to other clients. The stream window still bounds each stream's memory.
+/// HTTP/2 receive window per connection, set to the protocol maximum. Unread streams count against it, so a smaller window lets a few of them stall all other calls on the connection, which in the grpc-proxy belong to other clients. The stream window still bounds each stream's memory.
 const CONNECTION_WINDOW_BYTES: u32 = (1 << 31) - 1;
 
-/// What gRPC puts before a failure to connect, and before one after it.
+/// grpc-go's error prefixes for a failed dial and for a missing server preface.
 const DIALING: &str = "transport: Error while dialing: ";
 const NO_PREFACE: &str = "error reading server preface: ";
 
@@ -46,7 +43,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Bytes for T {}
 
 type Io = TokioIo<Heard>;
 
-/// A connection that tells once whether the server spoke, or how reading failed; and when it is over.
+/// Stream wrapper that reports the result of the first read, and marks the connection as lost when dropped.
 struct Heard {
     inner: Box<dyn Bytes>,
     first: Option<oneshot::Sender<Result<Option<Cause>, String>>>,
@@ -59,10 +56,10 @@ impl Drop for Heard {
     }
 }
 
-/// Why there is no connection.
+/// A failure to establish a connection.
 #[derive(Debug)]
 pub struct Undialled {
-    /// Go's text, as gRPC wraps it.
+    /// The error message, as grpc-go would format it.
     pub text: String,
     pub cause: Cause,
 }
@@ -78,7 +75,7 @@ impl AsyncRead for Heard {
             Poll::Ready(Err(e)) => Err(tls::told(e)),
         };
         if let Some(first) = self.first.take() {
-            // Nobody waits any more: the attempt took too long.
+            // The receiver is gone if the connection attempt timed out.
             let _ = first.send(heard);
         }
         outcome
@@ -102,7 +99,7 @@ impl AsyncWrite for Heard {
 /// An established connection.
 #[derive(Debug)]
 pub struct Link {
-    /// As the configuration names it.
+    /// The endpoint as written in the configuration.
     pub endpoint: String,
     pub channel: Channel,
     pub peer: String,
@@ -111,7 +108,7 @@ pub struct Link {
 }
 
 impl Link {
-    /// Marks the connection as broken: the pool will not give it out again.
+    /// Marks the connection as broken, so that the pool stops using it.
     pub fn lose(&self) {
         self.lost.store(true, Ordering::Relaxed);
     }
@@ -130,10 +127,10 @@ pub fn attempt_timeout(config: &Config, has_timed_out: bool) -> Duration {
     }
 }
 
-/// Connects, with TLS if `secure` is given, and waits for the server's HTTP/2 preface, all within `timeout`.
+/// Connects, with TLS if `tls_client` is given, and waits for the server's HTTP/2 preface, all within `timeout`.
 ///
 /// # Errors
-/// Go's text of the failure, as gRPC wraps it, and its cause.
+/// Returns the cause of the failure, with a message in grpc-go's format.
 pub async fn dial(
     name: &str,
     config: &Config,
@@ -163,15 +160,15 @@ pub async fn dial(
             let endpoint = name.to_owned();
             return Ok(Link { endpoint, channel, peer, local, lost });
         }
-        // An alert of TLS is shorter than the head of a frame.
+        // Go reports an unexpected EOF here, because a TLS alert is shorter than an HTTP/2 frame header.
         Ok(Ok(Ok(Some(Cause::SpeaksTls)))) => (format!("{NO_PREFACE}unexpected EOF"), Cause::SpeaksTls),
         Ok(Ok(Ok(Some(cause)))) => (format!("{NO_PREFACE}http2: frame too large"), cause),
         Ok(Ok(Err(why))) => (format!("{NO_PREFACE}{why}"), Cause::of_silence(&why)),
-        // The connection was given up before it was read from, since writing failed.
+        // A write failed, so the connection was dropped before the first read.
         Ok(Err(_)) => (format!("{NO_PREFACE}write: broken pipe"), Cause::Closed),
         Err(_) => {
             let waited = go::format_duration(timeout);
-            let text = format!("{NO_PREFACE}read {local}->{peer}: no answer within {waited}");
+            let text = format!("{NO_PREFACE}read {local}->{peer}: no response within {waited}");
             (text, Cause::Mute(timeout))
         }
     };
@@ -274,8 +271,7 @@ async fn open(
     }
 }
 
-/// An idle watch has nothing to send: without this nobody would notice that the other host, or a table of addresses on the way, is
-/// gone. grpc-go has it too, with the system's two hours.
+/// Enables TCP keepalive. An idle watch sends nothing, so it would otherwise never notice a dead host or a dropped NAT mapping. grpc-go enables it too, with the system default of two hours.
 fn notice_silence(stream: &TcpStream) -> io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, IDLE)?;
@@ -303,7 +299,7 @@ fn dial_text(address: &Address) -> String {
     }
 }
 
-/// `connect: connection refused` and the like.
+/// Formats a connect error as Go does, for example `connect: connection refused`.
 fn go_text(e: &io::Error) -> String {
     let text = match e.kind() {
         io::ErrorKind::ConnectionRefused => "connect: connection refused",
@@ -318,7 +314,7 @@ fn go_text(e: &io::Error) -> String {
     text.to_owned()
 }
 
-/// The connection has ended, and nobody was asked over it: there is no second one behind it.
+/// Error for a request that was never sent because its connection had already closed.
 #[derive(Debug)]
 pub struct Spent;
 
@@ -330,7 +326,7 @@ impl std::fmt::Display for Spent {
 
 impl std::error::Error for Spent {}
 
-/// Hands out the one connection that is there already.
+/// A tonic connector that yields one established connection and fails every reconnect.
 struct Once(Option<Io>);
 
 impl tower_service::Service<Uri> for Once {

@@ -1,12 +1,11 @@
-//! SRV and PTR records, by asking the name servers of `resolv.conf`: the operating system's own resolver looks up
-//! addresses only. Where a cluster serves clients may stand there (`--discovery-srv`):
+//! SRV and PTR lookups. Queries go directly to the name servers in `resolv.conf`, because the system resolver only looks up addresses. `--discovery-srv` finds a cluster's client endpoints in these records:
 //!
 //! ```text
 //! _etcd-client-ssl[-NAME]._tcp.DOMAIN  SRV … port host   ─►  https endpoints
 //! _etcd-client[-NAME]._tcp.DOMAIN      SRV … port host   ─►  http endpoints
 //! ```
 //!
-//! A question is short and asked once, at start: UDP, TCP for what does not fit, no cache.
+//! Queries are small and run once at startup, so there is no cache. They use UDP and fall back to TCP if the response is truncated.
 
 use simple_dns::rdata::RData;
 use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE};
@@ -18,58 +17,58 @@ use std::time::{Duration, Instant};
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const HOSTS: &str = "/etc/hosts";
 const PORT: u16 = 53;
-/// Servers and suffixes that are heeded; resolvers have such limits, too.
+/// Maximum number of name servers and search domains taken from `resolv.conf`. System resolvers have similar limits.
 const SERVERS_MAX: usize = 3;
 const SUFFIXES_MAX: usize = 6;
-/// For an answer of one server, and how often all are asked; `resolv.conf` may say otherwise, up to 30 s and 5 times.
+/// Default timeout per server and number of passes over all servers. `resolv.conf` can override them, up to 30 s and 5 passes.
 const TIMEOUT: Duration = Duration::from_secs(5);
 const ATTEMPTS: u32 = 2;
-/// Longer answers come by TCP.
+/// Maximum size of a UDP response, in bytes. Longer responses use TCP.
 const DATAGRAM_MAX: usize = 4096;
 
-/// Where a service is; of an address, what its name is.
+/// An SRV or PTR record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
-    /// A host's name, with or without the dot at its end.
+    /// Host name, with or without the trailing dot.
     pub target: String,
-    /// 0 for an address's name.
+    /// Port of the service, or 0 for a PTR record.
     pub port: u16,
-    /// The lowest of these first.
+    /// SRV priority. Lower values are preferred.
     pub priority: u16,
-    /// How much of the load of its priority it is to have; 0: hardly any.
+    /// Relative share of the load among records of equal priority. A weight of 0 gets almost none.
     pub weight: u16,
 }
 
-/// An endpoint and the record that named it.
+/// An endpoint discovered through an SRV record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
-    /// Its scheme is that of the service that has the record.
+    /// Endpoint URL. The scheme depends on the service name under which the record was found.
     pub url: String,
-    /// The record, its name without a dot at the end.
+    /// The SRV record, with the trailing dot removed from its target.
     pub record: Record,
 }
 
-/// Whom to ask, and how.
+/// A blocking DNS stub resolver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resolver {
-    /// Name servers, in the order in which they are asked.
+    /// Name servers, in query order.
     pub servers: Vec<SocketAddr>,
-    /// For an answer of one server.
+    /// Time to wait for a response from one server.
     pub timeout: Duration,
-    /// How often all are asked.
+    /// Number of passes over all servers.
     pub attempts: u32,
-    /// Appended to names, those with fewer than `dots` dots first.
+    /// Search domains. For a name with fewer than `ndots` dots, they are tried before the bare name.
     pub suffixes: Vec<String>,
-    /// Names with so many dots are tried as they are first.
+    /// Minimum number of dots for a name to be tried without a search domain first.
     pub dots: usize,
 }
 
-/// Why a server's answer is of no use.
+/// Why a query to one name server failed.
 #[derive(Debug)]
 enum Fault {
-    /// There is no such name: nobody else needs to be asked.
+    /// The name does not exist, so other servers need not be queried.
     Unknown,
-    /// Another server may do.
+    /// This server failed, but another may succeed.
     Failed(String),
 }
 
@@ -83,7 +82,7 @@ impl From<io::Error> for Fault {
 }
 
 impl Resolver {
-    /// As `/etc/resolv.conf` says; without one the local server is asked.
+    /// Creates a resolver from `/etc/resolv.conf`. Uses the name server on localhost if none is configured.
     pub fn system() -> Resolver {
         Resolver::parse(&fs::read_to_string(RESOLV_CONF).unwrap_or_default())
     }
@@ -98,7 +97,7 @@ impl Resolver {
                     let server = words.next().and_then(|ip| ip.parse::<IpAddr>().ok());
                     resolver.servers.extend(server.map(|ip| SocketAddr::new(ip, PORT)));
                 }
-                // The last of these lines counts.
+                // The last `search` or `domain` line wins.
                 Some("search" | "domain") => resolver.suffixes = words.map(str::to_owned).collect(),
                 Some("options") => words.for_each(|option| resolver.option(option)),
                 _ => {}
@@ -123,16 +122,16 @@ impl Resolver {
         }
     }
 
-    /// The SRV records of a name, by priority.
+    /// Looks up the SRV records of `name`, sorted by priority.
     ///
     /// # Errors
-    /// In Go's words: no such host, or no server answered.
+    /// Returns Go's error text if the name does not exist or no server responded.
     pub fn srv(&self, name: &str) -> Result<Vec<Record>, String> {
         let mut failure = None;
         for candidate in self.candidates(name) {
             match self.ask_all(&candidate, TYPE::SRV) {
                 Ok(records) => return Ok(records),
-                // What is said of the name as it was given is what counts.
+                // Prefer the error for the name as given over errors for its search domain variants.
                 Err(why) if candidate.trim_end_matches('.') == name.trim_end_matches('.') => failure = Some(why),
                 Err(why) => drop(failure.get_or_insert(why)),
             }
@@ -140,10 +139,10 @@ impl Resolver {
         Err(format!("lookup {name}{}", failure.unwrap_or_else(|| ": no such host".into())))
     }
 
-    /// Where a cluster serves clients, in the domain and with the name of a service that tells several apart (empty: none).
+    /// Discovers a cluster's client endpoints in `domain`. `name` is a service suffix that distinguishes clusters in one domain, and may be empty.
     ///
     /// # Errors
-    /// Go's text: neither service is known.
+    /// Returns Go's error text if both the TLS and the plaintext lookup fail.
     pub fn client_endpoints(&self, domain: &str, name: &str) -> Result<Vec<Found>, String> {
         let suffix = if name.is_empty() { String::new() } else { format!("-{name}") };
         let (mut found, mut failures) = (Vec::new(), Vec::new());
@@ -151,7 +150,7 @@ impl Resolver {
             match self.srv(&format!("_{service}{suffix}._tcp.{domain}")) {
                 Ok(records) => found.extend(records.into_iter().map(|mut record| {
                     record.target.truncate(record.target.trim_end_matches('.').len());
-                    // A target is a name, never an address.
+                    // An SRV target is a host name, so it never needs IPv6 brackets.
                     Found { url: format!("{scheme}://{}:{}", record.target, record.port), record }
                 })),
                 Err(why) => failures.push(why),
@@ -163,10 +162,10 @@ impl Resolver {
         }
     }
 
-    /// The names of an address: those of `/etc/hosts`, else its PTR records.
+    /// Returns the host names of `address` from `/etc/hosts`, or else from its PTR records.
     ///
     /// # Errors
-    /// In Go's words: no such host, or no server answered.
+    /// Returns Go's error text if there is no record or no server responded.
     pub fn names(&self, address: IpAddr) -> Result<Vec<String>, String> {
         let known = named_by(&fs::read_to_string(HOSTS).unwrap_or_default(), address);
         if !known.is_empty() {
@@ -176,7 +175,7 @@ impl Resolver {
         Ok(found.into_iter().map(|record| record.target).collect())
     }
 
-    /// The full names that a name may stand for, in the order in which they are tried.
+    /// Expands `name` with the search domains and returns the results in query order.
     fn candidates(&self, name: &str) -> Vec<String> {
         if name.ends_with('.') {
             return vec![name.to_owned()];
@@ -202,7 +201,7 @@ impl Resolver {
     }
 }
 
-/// The names of an address in a file of hosts.
+/// Returns the names of `address` in the contents of a hosts file.
 fn named_by(hosts: &str, address: IpAddr) -> Vec<String> {
     let lines = hosts.lines().map(|line| line.split('#').next().unwrap_or_default());
     let mut found = Vec::new();
@@ -214,7 +213,7 @@ fn named_by(hosts: &str, address: IpAddr) -> Vec<String> {
     found
 }
 
-/// The name under which an address is looked up in reverse.
+/// Returns the `.arpa` name for a reverse lookup of `address`.
 fn reverse(address: IpAddr) -> String {
     match address {
         IpAddr::V4(v4) => {
@@ -250,7 +249,7 @@ fn question(id: u16, name: &str, kind: TYPE) -> Result<Vec<u8>, Fault> {
     packet.build_bytes_vec().map_err(bad)
 }
 
-/// Anybody can send a datagram: what is no answer to this question is passed over.
+/// Sends a query over UDP. Ignores datagrams that do not match the query, because they may be spoofed.
 fn by_datagram(server: SocketAddr, question: &[u8], id: u16, timeout: Duration) -> Result<Vec<u8>, Fault> {
     let any: IpAddr = if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
@@ -285,18 +284,18 @@ fn by_stream(server: SocketAddr, question: &[u8], timeout: Duration) -> Result<V
     Ok(answer)
 }
 
-/// How many records a server's bytes hold, if they answer this question at all: what bytes from outside are read with.
+/// Returns the number of records in `bytes`, or `None` if it is not a response to `question`. Exposes the parser of untrusted input for fuzzing.
 pub fn count_records(bytes: &[u8], question: &[u8], id: u16) -> Option<usize> {
     is_answer(bytes, question, id).then(|| records(bytes, id).ok().flatten().map_or(0, |found| found.len()))
 }
 
-/// How many servers and how many suffixes a `resolv.conf` names, as far as they count.
+/// Parses the contents of a `resolv.conf` and returns the number of name servers and search domains in effect.
 pub fn count_servers(text: &str) -> (usize, usize) {
     let resolver = Resolver::parse(text);
     (resolver.servers.len(), resolver.suffixes.len())
 }
 
-/// Whether this is a response that repeats the question.
+/// Returns whether `bytes` is a response with the given ID that echoes `question`.
 fn is_answer(bytes: &[u8], question: &[u8], id: u16) -> bool {
     let (Ok(answer), Ok(asked)) = (Packet::parse(bytes), Packet::parse(question)) else { return false };
     let same = |a: &Question<'_>, b: &Question<'_>| a.qname == b.qname && a.qtype == b.qtype;
@@ -306,7 +305,7 @@ fn is_answer(bytes: &[u8], question: &[u8], id: u16) -> bool {
         && asked.questions.iter().zip(&answer.questions).all(|(a, b)| same(a, b))
 }
 
-/// `None`: it did not fit.
+/// Parses the records of a response. Returns `None` if the response is truncated.
 fn records(bytes: &[u8], id: u16) -> Result<Option<Vec<Record>>, Fault> {
     let misbehaving = || Fault::Failed("server misbehaving".into());
     let packet = Packet::parse(bytes).map_err(|_| misbehaving())?;
@@ -349,7 +348,7 @@ mod tests {
     use std::net::TcpListener;
     use std::thread;
 
-    /// What a name server has to say of a name.
+    /// Maps a name to its SRV records, as (priority, port, target).
     type Zone = fn(&str) -> Vec<(u16, u16, &'static str)>;
 
     fn answer(question: &[u8], zone: Zone, truncated: bool) -> Vec<u8> {
@@ -372,7 +371,7 @@ mod tests {
         reply.build_bytes_vec_compressed().unwrap()
     }
 
-    /// A name server on loopback, on one port for both protocols; it ends with the test.
+    /// Starts a loopback name server that serves UDP and TCP on one port until the test process exits.
     fn server(zone: Zone, truncated: bool, noise: bool) -> Resolver {
         let (datagrams, streams) = loop {
             let datagrams = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -459,7 +458,7 @@ mod tests {
         let patience = Duration::from_millis(50);
         let resolver = Resolver { servers: vec![silent.1], timeout: patience, ..resolver };
         assert_eq!(resolver.srv("x.org").unwrap_err(), format!("lookup x.org on {}: i/o timeout", silent.1));
-        // The next one is asked.
+        // After a timeout, the next server is queried.
         let resolver = Resolver { servers: vec![silent.1, server], ..resolver };
         assert_eq!(resolver.srv("_etcd-server._tcp.x.org").unwrap(), expected());
     }

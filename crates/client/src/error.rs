@@ -1,42 +1,42 @@
-//! What a call can fail with. Texts are those that Go's client prints.
+//! Client errors. The messages match those of Go's client.
 
 use tonic::{Code, Status};
 
 /// Why a call failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The server refused, or the connection broke on the way.
+    /// The server returned an error, or the connection broke during the call.
     Rpc {
-        /// gRPC's.
+        /// The gRPC status code.
         code: Code,
-        /// The server's text, or grpc-go's for a connection that broke.
+        /// The server's error message, or grpc-go's message for a broken connection.
         message: String,
     },
-    /// The caller's time is up.
+    /// The client's deadline expired.
     DeadlineExceeded,
-    /// The configuration names no endpoint.
+    /// The configuration has no endpoints.
     NoEndpoints,
-    /// TLS can't be set up.
+    /// The TLS configuration is invalid.
     Tls(String),
-    /// A session's lease is gone.
+    /// The session's lease has expired or was revoked.
     SessionExpired,
-    /// Who proclaims does not lead.
+    /// `proclaim` was called by a candidate that is not the election's leader.
     NotLeader,
-    /// Nobody leads.
+    /// The election has no leader.
     NoLeader,
     /// The watch was canceled by the server.
     WatchCanceled(String),
-    /// No member is as new as what was read before.
+    /// No member has reached the revision that an ordered client has already seen.
     NoGreaterRevision,
 }
 
 impl Error {
-    /// A row of etcd's error table, as a server would send it.
+    /// Converts a standard etcd error to the form in which a server would return it.
     pub fn of(row: &api::Error) -> Error {
         Error::Rpc { code: Code::from_i32(row.code() as i32), message: row.message().to_owned() }
     }
 
-    /// The gRPC code, where the server (or gRPC on its behalf) gave one.
+    /// Returns the gRPC status code, if the error has one.
     pub fn code(&self) -> Option<Code> {
         match self {
             Error::Rpc { code, .. } => Some(*code),
@@ -45,7 +45,7 @@ impl Error {
         }
     }
 
-    /// The server's text, where it sent one.
+    /// Returns the message of an RPC error, or an empty string for other errors.
     pub fn message(&self) -> &str {
         match self {
             Error::Rpc { message, .. } => message,
@@ -53,7 +53,7 @@ impl Error {
         }
     }
 
-    /// Whether this is a row of etcd's error table.
+    /// Returns whether this is the given standard etcd error, by comparing messages.
     pub fn is(&self, row: &api::Error) -> bool {
         self.message() == row.message()
     }
@@ -71,7 +71,7 @@ impl From<Status> for Error {
     }
 }
 
-/// The code's name as grpc-go prints it.
+/// Returns the name of a status code as grpc-go prints it.
 pub(crate) fn code_name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
@@ -95,7 +95,7 @@ pub(crate) fn code_name(code: Code) -> &'static str {
 }
 
 impl From<Error> for Status {
-    /// The error as a server that asked on somebody's behalf passes it on.
+    /// Converts the error to the status that a proxy returns to its own client.
     fn from(error: Error) -> Status {
         match error {
             Error::Rpc { code, message } => Status::new(code, message),
@@ -105,7 +105,7 @@ impl From<Error> for Status {
     }
 }
 
-/// `rpc error: code = … desc = …`.
+/// Formats a status as grpc-go does: `rpc error: code = … desc = …`.
 pub(crate) fn rpc_text(code: Code, message: &str) -> String {
     format!("rpc error: code = {} desc = {message}", code_name(code))
 }
@@ -113,7 +113,7 @@ pub(crate) fn rpc_text(code: Code, message: &str) -> String {
 impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            // A text of etcd's own table stands alone; anything else is told as gRPC tells it.
+            // Standard etcd errors are printed bare. All others get grpc-go's `rpc error` prefix.
             Error::Rpc { message, .. } if api::Error::TABLE.iter().any(|row| row.message() == message) => {
                 f.write_str(message)
             }

@@ -1,7 +1,6 @@
-//! Keeping a lease alive: one stream, one renewal each third of the TTL, opened anew when the connection breaks or says nothing.
+//! Lease keep-alive. Sends a renewal every third of the TTL on one stream, and reopens the stream if it breaks or stalls.
 //!
-//! The holder must know by himself when the lease may be gone: whoever can't reach the cluster is told by nobody. It surely lives
-//! for one TTL from the moment when the last renewal that was answered had been sent, since the server counts from later on.
+//! The holder tracks expiry locally, because a client that cannot reach the cluster gets no notification. A lease does not expire for one TTL after its last acknowledged renewal was sent, because the server starts counting later than that.
 
 use crate::call::{Client, Method, Stream};
 use crate::error::Error;
@@ -14,23 +13,22 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 const METHOD: Method = Method { path: "/etcdserverpb.Lease/LeaseKeepAlive", repeatable: true };
-/// Wait before a broken stream is opened anew (clientv3 `retryConnWait`).
+/// Delay before reopening a broken stream (clientv3's `retryConnWait`).
 const RECONNECT_WAIT: Duration = Duration::from_millis(500);
-/// Beyond the time to connect, how long the first answer may take where the TTL is not known (clientv3
-/// `firstKeepAliveTimeout`).
+/// Time allowed for the first keep-alive response, on top of the dial timeout, while the TTL is unknown (clientv3's `firstKeepAliveTimeout`).
 const FIRST_ANSWER_WAIT: Duration = Duration::from_secs(1);
 
-/// Whether another stream, perhaps of another member, may do better. `not a primary lessor` has no code of its own.
+/// Returns whether a new stream, possibly to another member, may succeed. This includes `Unknown`, because `not a primary lessor` has no code of its own.
 fn may_pass(client: &Client, e: &Error) -> bool {
     client.can_avoid_learner(e)
         || matches!(e.code(), Some(Code::Unavailable | Code::Unknown | Code::Internal | Code::Cancelled))
 }
 
 impl Client {
-    /// Renews a lease once. Answers TTL 0 when there is no such lease.
+    /// Renews a lease once. The response has a TTL of 0 if the lease does not exist.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn keep_alive_once(&self, lease: i64) -> Result<pb::LeaseKeepAliveResponse, Error> {
         self.in_time(self.renew_patiently(lease)).await
     }
@@ -52,43 +50,41 @@ impl Client {
         }
     }
 
-    /// Renews a lease for as long as the answer is asked for replies.
+    /// Returns a handle that renews the lease for as long as the caller keeps calling `KeepAlive::next`.
     pub fn keep_alive(&self, lease: i64) -> KeepAlive {
         let patience = self.dial_timeout() + FIRST_ANSWER_WAIT;
         let logins = self.speaker.logins();
         KeepAlive { client: self.clone(), lease, open: None, next: None, patience, lives_until: None, logins }
     }
 
-    /// The same for a lease that surely lives until this moment: one TTL behind the sending of its request.
+    /// Like `keep_alive`, for a lease known to be valid until `valid_until`, which is one TTL after the grant request was sent.
     pub fn keep_alive_from(&self, lease: i64, lives_until: Instant) -> KeepAlive {
         let patience = lives_until.saturating_duration_since(Instant::now()) / 3;
         KeepAlive { patience, lives_until: Some(lives_until), ..self.keep_alive(lease) }
     }
 }
 
-/// Renewals of one lease.
+/// Renews one lease periodically while it is polled.
 #[derive(Debug)]
 pub struct KeepAlive {
     client: Client,
     lease: i64,
     open: Option<(mpsc::Sender<pb::LeaseKeepAliveRequest>, Stream<pb::LeaseKeepAliveResponse>)>,
-    /// When to renew.
+    /// When the next renewal is due.
     next: Option<Instant>,
-    /// How long an answer may take before another stream, which may lead elsewhere, is tried.
+    /// Time to wait for a response before trying a new stream, possibly to another member.
     patience: Duration,
-    /// The lease surely lives until then.
+    /// Earliest time at which the lease can expire.
     lives_until: Option<Instant>,
-    /// Of the client when the stream was opened.
+    /// The client's login count when the stream was opened.
     logins: u64,
 }
 
 impl KeepAlive {
-    /// Waits until the next renewal is due, renews, and answers; `None` when the lease is gone, or may be: nobody answered for as
-    /// long as it lives.
+    /// Waits until the next renewal is due, renews the lease and returns the response. Returns `None` if the lease is gone, or may have expired because no member responded within its TTL.
     ///
     /// # Errors
-    /// What the server refuses the first renewal with, other than that it can't be reached; later, that the password is another, or
-    /// that the client's time is over.
+    /// The first renewal fails on any non-transient server error. Later renewals fail only if the password is rejected or the client's deadline expires.
     pub async fn next(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
         if let Some(at) = self.next {
             tokio::time::sleep_until(at).await;
@@ -107,20 +103,20 @@ impl KeepAlive {
                     self.lives_until = Some(sent + ttl);
                     return Ok(Some(response));
                 }
-                // While the lease lives another member may renew it, as clientv3 has it: this one may be a learner.
+                // As in clientv3, keep retrying while the lease is valid, because another member may renew it. This one may be a learner.
                 Some(Err(e)) if !may_pass(&self.client, &e) && (self.lives_until.is_none() || self.is_final(&e)) => {
                     return Err(e);
                 }
-                // Nobody there, or a stream that can't go on.
+                // The member is unreachable or the stream ended. Retry after a delay.
                 Some(Ok(None) | Err(_)) => {}
-                // Silence has lasted long enough.
+                // The attempt timed out, so retry without further delay.
                 None => continue,
             }
             tokio::time::sleep_until(self.before_the_end(Instant::now() + RECONNECT_WAIT)).await;
         }
     }
 
-    /// Whether no member will say anything else.
+    /// Returns whether a retry on any member would fail in the same way.
     fn is_final(&self, e: &Error) -> bool {
         self.client.is_over() || e.is(&api::Error::AuthFailed)
     }
@@ -129,12 +125,12 @@ impl KeepAlive {
         self.lives_until.map_or(at, |until| until.min(at))
     }
 
-    /// Until when the lease surely lives, as far as is known; `None`: only the server knows.
+    /// Returns the earliest time at which the lease can expire, or `None` if its TTL is not known yet.
     pub fn lives_until(&self) -> Option<Instant> {
         self.lives_until
     }
 
-    /// Renews, or logs in again where the stream was refused for that; `None`: another stream is needed.
+    /// Renews the lease, or refreshes the token if the server rejected it. Returns `None` if a new stream is needed.
     async fn renew(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
         match self.ask().await {
             Err(e) if self.client.speaker.may_mend(&e) => self.client.log_in_after(self.logins).await.map(|()| None),
@@ -144,7 +140,7 @@ impl KeepAlive {
 
     async fn ask(&mut self) -> Result<Option<pb::LeaseKeepAliveResponse>, Error> {
         let request = pb::LeaseKeepAliveRequest { id: self.lease };
-        // It is put back with the answer: one that comes when nobody waits any more must not count for the next renewal.
+        // Take the stream and put it back only after the response, so that a late response is never attributed to the next renewal.
         let (sender, mut stream) = match self.open.take() {
             Some((sender, stream)) => match sender.send(request).await {
                 Ok(()) => (sender, stream),
@@ -152,7 +148,7 @@ impl KeepAlive {
             },
             None => {
                 let (sender, receiver) = mpsc::channel(1);
-                // The channel is empty: there is room for the first request.
+                // Cannot fail, because the channel is empty.
                 let _ = sender.try_send(request);
                 self.logins = self.client.speaker.logins();
                 (sender, self.client.stream(METHOD, ReceiverStream::new(receiver)).await?)

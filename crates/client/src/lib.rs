@@ -1,29 +1,28 @@
-//! Typed client of the v3 API: endpoints with failover, safe retries, watches that resume, leases that stay alive.
+//! Async client for the etcd v3 API, with endpoint failover, safe retries, resumable watches and lease keep-alive.
 //!
 //! ```text
 //! Client (cheap to clone: connection pool, token, deadline)
-//!   ├─ kv · lease · cluster · maintenance · auth     one request, one answer  methods.rs ─► call.rs ─► pool.rs ─► dial.rs
-//!   │                                                what an endpoint failed with: cause.rs
-//!   ├─ Watch        a stream that is opened anew behind the last revision seen     watch.rs
-//!   ├─ KeepAlive    a stream of renewals, one each third of the TTL                lease.rs
-//!   ├─ Session, Mutex, Election     clientv3's concurrency recipes over the above  recipes.rs
-//!   ├─ transact      reads and writes that are done as one, or anew                stm.rs
-//!   ├─ Mirror        all keys of a prefix, then what changes                       mirror.rs
-//!   ├─ save_snapshot     a member's database in a file                             snapshot.rs
-//!   ├─ namespaced    the same client, with keys below a prefix that nobody sees     namespace.rs
-//!   ├─ dns           where a cluster is to be found: SRV records                    dns.rs
-//!   ├─ naming        where a service is to be found: endpoints below a name         naming.rs
-//!   ├─ Ordered       reads that never go back to an older revision                 ordering.rs
-//!   ├─ Leasing       reads of what one owns, which ask nobody                      leasing/
-//!   └─ relay         a call of somebody else's, passed on as it is                 relay.rs
+//!   ├─ kv, lease, cluster, maintenance, auth   unary calls      methods.rs ─► call.rs ─► pool.rs ─► dial.rs
+//!   ├─ Failures        last failure cause of each endpoint                       cause.rs
+//!   ├─ Watch           watch stream that resumes after the last revision seen    watch.rs
+//!   ├─ KeepAlive       renews a lease every third of its TTL                     lease.rs
+//!   ├─ Session, Mutex, Election     clientv3's concurrency recipes               recipes.rs
+//!   ├─ transact        software transactional memory, retried on conflict        stm.rs
+//!   ├─ Mirror          all keys under a prefix, followed by their changes        mirror.rs
+//!   ├─ save_snapshot   downloads a database snapshot to a file                   snapshot.rs
+//!   ├─ namespaced      transparently prefixes all keys                           namespace.rs
+//!   ├─ dns             cluster discovery through SRV records                     dns.rs
+//!   ├─ naming          service registration and discovery                        naming.rs
+//!   ├─ Ordered         reads that never go back to an older revision             ordering.rs
+//!   ├─ Leasing         linearizable reads from a client-side cache               leasing/
+//!   └─ relay           forwards another client's call without decoding it        relay.rs
 //! ```
 //!
-//! Invariants, which are clientv3's (`client/v3/retry.go`, `retry_interceptor.go`):
-//! * A call waits until an endpoint is connected, as long as its deadline allows.
-//! * A read is sent again when the answer was *unavailable*; a write only if no server took it up, since else it may have been
-//!   done.
-//! * Who holds a lease knows by himself when it may be over.
-//! * Requests and answers are the messages of crate `api`: callers decide, this crate delivers.
+//! The invariants follow clientv3 (`client/v3/retry.go`, `retry_interceptor.go`):
+//! * A call waits for a connected endpoint until its deadline.
+//! * A read is retried on `Unavailable`. A write is retried only if no server accepted it, because otherwise it may already have been applied.
+//! * A lease holder tracks locally when its lease may have expired.
+//! * Requests and responses are the protobuf messages of the `api` crate.
 //!
 //! ```no_run
 //! use client::pb::etcdserverpb as pb;
@@ -31,7 +30,7 @@
 //! use std::time::Duration;
 //!
 //! # async fn example() -> Result<(), client::Error> {
-//! // Endpoints, TLS, and a user whose token is fetched anew when it ends.
+//! // Connect over TLS. The user's token is refreshed when it expires.
 //! let client = Client::connect(Config {
 //!     endpoints: vec!["https://a.example:2379".into(), "https://b.example:2379".into()],
 //!     tls: Some(client::Tls { trusted_ca: "ca.pem".into(), ..Default::default() }),
@@ -42,19 +41,19 @@
 //! let put = pb::PutRequest { key: "color".into(), value: "blue".into(), ..Default::default() };
 //! let written = client.with_timeout(Duration::from_secs(5)).put(put).await?;
 //!
-//! // What happens to keys from there on, over breaks of the connection; `canceled` is the end.
+//! // Watch from that revision. The watch survives reconnects and ends with a `canceled` response.
 //! let start_revision = written.header.map_or(0, |header| header.revision);
 //! let mut watch = client.watch(pb::WatchCreateRequest { key: "color".into(), start_revision, ..Default::default() });
 //! while let Some(response) = watch.next().await?.filter(|response| response.events.is_empty()) {
 //!     assert!(!response.canceled, "{}", response.cancel_reason);
 //! }
 //!
-//! // A lease that lives as long as somebody asks for its renewals.
+//! // The lease stays alive for as long as the caller keeps calling `next`.
 //! let lease = client.lease_grant(pb::LeaseGrantRequest { ttl: 10, id: 0 }).await?;
 //! let mut renewals = client.keep_alive(lease.id);
 //! while renewals.next().await?.is_some_and(|renewed| renewed.ttl < 10) {}
 //!
-//! // A lock and an election, held for as long as the session lives: who loses it stops.
+//! // Locks and leadership last as long as the session. Stop working when it expires.
 //! let session = Session::new(&client, 10).await?;
 //! let (lock, election) = (Mutex::new(&session, "lock"), Election::new(&session, "leader"));
 //! tokio::select! {
@@ -67,7 +66,7 @@
 //!     () = session.until_expired() => return Err(client::Error::SessionExpired),
 //! }
 //!
-//! // Reads that any member may answer, and that never go back in time.
+//! // Serializable reads that any member may serve, but never at an older revision than before.
 //! let ordered = client.ordered();
 //! ordered.range(pb::RangeRequest { key: "color".into(), serializable: true, ..Default::default() }).await?;
 //! # Ok(())
@@ -104,7 +103,7 @@ mod speaker;
 mod stm;
 mod watch;
 
-/// Errors that servers answer with.
+/// Errors returned by etcd servers.
 pub use api::Error as ServerError;
 pub use api::pb;
 pub use api::recipes::prefix_end;
@@ -123,7 +122,7 @@ pub use probe::{Speaks, speaks};
 pub use recipes::{Election, Mutex, Session};
 pub use snapshot::{SaveError, Saved};
 pub use stm::{Committed, Isolation, Stm};
-/// Certificates and what else TLS wants to know ([`Config::tls`]).
+/// TLS certificates and options, for [`Config::tls`].
 pub use tls::Settings as Tls;
 pub use tonic::Code;
 pub use watch::Watch;

@@ -1,5 +1,6 @@
-//! The v3 API, method by method. What only reads may be sent twice, and nothing else: clientv3's list (`client/v3/retry.go`)
-//! without the writes in it, since a lease granted twice is one that nobody revokes.
+//! One `Client` method for each RPC of the v3 API.
+//!
+//! Only reads are repeatable. This is clientv3's list (`client/v3/retry.go`) without its writes, because a repeated lease grant, for example, leaks a lease.
 
 use crate::call::{Client, Method, Stream};
 use crate::error::Error;
@@ -13,7 +14,7 @@ macro_rules! methods {
                 $(#[$doc])*
                 ///
                 /// # Errors
-                /// The server's, or that the deadline passed.
+                /// Fails if the server returns an error or the deadline expires.
                 pub async fn $name(&self, request: pb::$request) -> Result<pb::$response, Error> {
                     let method = Method { path: concat!("/etcdserverpb.", $path), repeatable: $repeatable };
                     self.unary(method, request).await
@@ -23,7 +24,7 @@ macro_rules! methods {
     };
 }
 
-/// Methods whose requests and answers have keys: those of the client's [`Namespace`].
+/// Defines methods whose requests and responses contain keys, and applies the client's [`Namespace`] to them.
 macro_rules! methods_with_keys {
     ($(
         $(#[$doc:meta])* $visible:vis $name:ident($request:ident) -> $response:ident = $path:literal, $repeatable:literal,
@@ -34,7 +35,7 @@ macro_rules! methods_with_keys {
                 $(#[$doc])*
                 ///
                 /// # Errors
-                /// The server's, or that the deadline passed.
+                /// Fails if the server returns an error or the deadline expires.
                 $visible async fn $name(&self, mut request: pb::$request) -> Result<pb::$response, Error> {
                     let method = Method { path: concat!("/etcdserverpb.", $path), repeatable: $repeatable };
                     let Some(namespace) = &self.namespace else { return self.unary(method, request).await };
@@ -57,25 +58,25 @@ methods_with_keys! {
     /// Deletes keys.
     pub delete_range(DeleteRangeRequest) -> DeleteRangeResponse = "KV/DeleteRange", false,
         Namespace::delete_range, Namespace::deleted;
-    /// Compares, then does one list of requests or the other.
+    /// Atomically evaluates the comparisons, then executes the success or the failure operations.
     pub txn(TxnRequest) -> TxnResponse = "KV/Txn", false, Namespace::txn, Namespace::txn_done;
-    /// A transaction of which two are as good as one: it may be sent twice.
+    /// Executes an idempotent transaction, which may be resent after a failure.
     pub(crate) repeatable_txn(TxnRequest) -> TxnResponse = "KV/Txn", true, Namespace::txn, Namespace::txn_done;
-    /// How long a lease has left, and which keys it has; in a namespace, those of it.
+    /// Returns a lease's remaining TTL and attached keys. A namespaced client sees only the keys in its namespace.
     pub lease_time_to_live(LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse = "Lease/LeaseTimeToLive", true,
         |_, _| Ok(()), Namespace::attached;
 }
 
 methods! {
-    /// Forgets history.
+    /// Discards the key-value history before a revision.
     compact(CompactionRequest) -> CompactionResponse = "KV/Compact", false;
-    /// Makes a lease.
+    /// Creates a lease.
     lease_grant(LeaseGrantRequest) -> LeaseGrantResponse = "Lease/LeaseGrant", false;
-    /// Ends a lease and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     lease_revoke(LeaseRevokeRequest) -> LeaseRevokeResponse = "Lease/LeaseRevoke", false;
-    /// All leases.
+    /// Lists all leases.
     lease_leases(LeaseLeasesRequest) -> LeaseLeasesResponse = "Lease/LeaseLeases", true;
-    /// The members of the cluster.
+    /// Lists the members of the cluster.
     member_list(MemberListRequest) -> MemberListResponse = "Cluster/MemberList", true;
     /// Adds a member.
     member_add(MemberAddRequest) -> MemberAddResponse = "Cluster/MemberAdd", false;
@@ -83,51 +84,51 @@ methods! {
     member_remove(MemberRemoveRequest) -> MemberRemoveResponse = "Cluster/MemberRemove", false;
     /// Changes a member's peer URLs.
     member_update(MemberUpdateRequest) -> MemberUpdateResponse = "Cluster/MemberUpdate", false;
-    /// Makes a learner a voter.
+    /// Promotes a learner to a voting member.
     member_promote(MemberPromoteRequest) -> MemberPromoteResponse = "Cluster/MemberPromote", false;
-    /// The state of the member that answers.
+    /// Returns the status of the member that serves the request.
     status(StatusRequest) -> StatusResponse = "Maintenance/Status", true;
-    /// Gives unused space of the member that answers back to its file system.
+    /// Defragments the member that serves the request, returning unused space to the file system.
     defragment(DefragmentRequest) -> DefragmentResponse = "Maintenance/Defragment", false;
-    /// The hash of all revisions up to one.
+    /// Returns the hash of the key-value history up to a revision.
     hash_kv(HashKvRequest) -> HashKvResponse = "Maintenance/HashKV", true;
-    /// Hands leadership over.
+    /// Transfers leadership to another member.
     move_leader(MoveLeaderRequest) -> MoveLeaderResponse = "Maintenance/MoveLeader", false;
-    /// Checks, starts or ends a downgrade.
+    /// Validates, enables or cancels a cluster downgrade.
     downgrade(DowngradeRequest) -> DowngradeResponse = "Maintenance/Downgrade", false;
-    /// Requests need a user from now on.
+    /// Enables authentication.
     auth_enable(AuthEnableRequest) -> AuthEnableResponse = "Auth/AuthEnable", false;
-    /// Requests need no user from now on.
+    /// Disables authentication.
     auth_disable(AuthDisableRequest) -> AuthDisableResponse = "Auth/AuthDisable", false;
-    /// Whether requests need a user, and the revision of users and roles.
+    /// Returns whether authentication is enabled, and the auth revision.
     auth_status(AuthStatusRequest) -> AuthStatusResponse = "Auth/AuthStatus", false;
     /// Adds a user.
     user_add(AuthUserAddRequest) -> AuthUserAddResponse = "Auth/UserAdd", false;
-    /// The roles of a user.
+    /// Returns the roles of a user.
     user_get(AuthUserGetRequest) -> AuthUserGetResponse = "Auth/UserGet", true;
-    /// All users.
+    /// Lists all users.
     user_list(AuthUserListRequest) -> AuthUserListResponse = "Auth/UserList", true;
     /// Removes a user.
     user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse = "Auth/UserDelete", false;
-    /// Gives a user another password, and ends the tokens of the old one.
+    /// Changes a user's password and invalidates the user's tokens.
     user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse = "Auth/UserChangePassword",
         false;
-    /// Gives a user a role.
+    /// Grants a role to a user.
     user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse = "Auth/UserGrantRole", false;
-    /// Takes a role from a user.
+    /// Revokes a role from a user.
     user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse = "Auth/UserRevokeRole", false;
     /// Adds a role.
     role_add(AuthRoleAddRequest) -> AuthRoleAddResponse = "Auth/RoleAdd", false;
-    /// The permissions of a role.
+    /// Returns the permissions of a role.
     role_get(AuthRoleGetRequest) -> AuthRoleGetResponse = "Auth/RoleGet", true;
-    /// All roles.
+    /// Lists all roles.
     role_list(AuthRoleListRequest) -> AuthRoleListResponse = "Auth/RoleList", true;
     /// Removes a role.
     role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse = "Auth/RoleDelete", false;
-    /// Gives a role a permission.
+    /// Grants a permission to a role.
     role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse =
         "Auth/RoleGrantPermission", false;
-    /// Takes a permission from a role.
+    /// Revokes a permission from a role.
     role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse =
         "Auth/RoleRevokePermission", false;
 }
@@ -136,16 +137,16 @@ impl Client {
     /// Lists, raises or disarms alarms.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn alarm(&self, request: pb::AlarmRequest) -> Result<pb::AlarmResponse, Error> {
         let repeatable = request.action() == pb::alarm_request::AlarmAction::Get;
         self.unary(Method { path: "/etcdserverpb.Maintenance/Alarm", repeatable }, request).await
     }
 
-    /// Reads keys in pieces.
+    /// Reads keys as a stream of chunks.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn range_stream(&self, mut request: pb::RangeRequest) -> Result<Stream<pb::RangeStreamResponse>, Error> {
         self.namespace.as_ref().map_or(Ok(()), |namespace| namespace.range(&mut request))?;
         let method = Method { path: "/etcdserverpb.KV/RangeStream", repeatable: true };
@@ -153,10 +154,10 @@ impl Client {
         Ok(pieces.leaving(&self.namespace, Namespace::streamed))
     }
 
-    /// The member's database as it is now, in pieces, with a SHA-256 of it at the end.
+    /// Streams a snapshot of the member's database in chunks, followed by its SHA-256 checksum.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn snapshot(&self) -> Result<Stream<pb::SnapshotResponse>, Error> {
         let method = Method { path: "/etcdserverpb.Maintenance/Snapshot", repeatable: true };
         self.server_stream(method, pb::SnapshotRequest {}).await

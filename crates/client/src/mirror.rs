@@ -1,5 +1,4 @@
-//! Copying keys elsewhere (clientv3 `mirror`): all that begin with a prefix as they are at one revision, in pages, then what
-//! changes behind that revision. Nothing is missed in between, and nothing comes twice.
+//! Key mirroring (clientv3's `mirror`). Reads all keys under a prefix at one revision, in pages, then watches from the next revision. No change is missed or duplicated.
 
 use crate::call::Client;
 use crate::error::Error;
@@ -9,13 +8,14 @@ use api::recipes::prefix_end;
 use bytes::Bytes;
 use prost::Message as _;
 
-/// Keys of a page at most (clientv3 `mirror.batchLimit`), and of the first one, when nobody knows how large they are.
+/// Maximum number of keys per page (clientv3's `mirror.batchLimit`).
 const PAGE_KEYS_MAX: i64 = 1000;
+/// Number of keys in the first page, before value sizes are known.
 const PAGE_KEYS_FIRST: i64 = 100;
-/// What a page should take, bytes: values of a MiB each come a few at a time.
+/// Target page size in bytes, so that large values are fetched a few at a time.
 const PAGE_BYTES: i64 = 4 << 20;
 
-/// A source of keys and their changes.
+/// Reads the keys under a prefix, followed by their changes.
 ///
 /// ```no_run
 /// # async fn example(to: impl Fn(&[u8], Option<&[u8]>)) -> Result<(), client::Error> {
@@ -39,33 +39,33 @@ const PAGE_BYTES: i64 = 4 << 20;
 pub struct Mirror {
     client: Client,
     prefix: Bytes,
-    /// What is copied is of this revision; 0: of none yet.
+    /// Revision at which pages are read, or 0 before the first page.
     revision: i64,
     page: Page,
 }
 
 #[derive(Debug)]
 enum Page {
-    /// From this key on, so many.
+    /// Start key and key limit of the next page.
     Next(Bytes, i64),
     Over,
 }
 
 impl Client {
-    /// Copies what begins with a prefix, as it is when the first page is read; an empty one: everything.
+    /// Mirrors the keys under `prefix`, as of the time the first page is read. An empty prefix selects all keys.
     pub fn mirror(&self, prefix: impl Into<Bytes>) -> Mirror {
         let prefix = prefix.into();
         let page = Page::Next(range_of(&prefix).0, PAGE_KEYS_FIRST);
         Mirror { client: self.clone(), prefix, revision: 0, page }
     }
 
-    /// Copies what changes behind a revision, and none of what was there before.
+    /// Mirrors only the changes under `prefix` after `revision`, without the initial copy.
     pub fn mirror_from(&self, prefix: impl Into<Bytes>, revision: i64) -> Mirror {
         Mirror { client: self.clone(), prefix: prefix.into(), revision, page: Page::Over }
     }
 }
 
-/// Key and range end of all that begins with a prefix.
+/// Returns the key and range end that cover `prefix`.
 fn range_of(prefix: &Bytes) -> (Bytes, Bytes) {
     match prefix.is_empty() {
         true => (Bytes::from_static(&[0]), Bytes::from_static(&[0])),
@@ -74,20 +74,20 @@ fn range_of(prefix: &Bytes) -> (Bytes, Bytes) {
 }
 
 impl Mirror {
-    /// The revision that pages are of and that changes begin behind; 0 before the first page was read.
+    /// Returns the revision at which pages are read and after which changes start, or 0 before the first page.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// The next keys, in their order; `None` behind the last. An error leaves it where it is: it may be asked again.
+    /// Returns the next page in key order, or `None` after the last. The call can be retried after an error.
     ///
     /// # Errors
-    /// The server's, such as that the revision was compacted meanwhile; that the deadline passed.
+    /// Fails if the deadline expires or the server returns an error, for example because the revision was compacted.
     pub async fn next_page(&mut self) -> Result<Option<pb::RangeResponse>, Error> {
         let Page::Next(key, limit) = &self.page else { return Ok(None) };
         let (key, limit) = (key.clone(), *limit);
         if self.revision == 0 {
-            // Any read tells the revision; one of the prefix itself is allowed to a user of nothing else.
+            // Any read returns the current revision. Read the prefix itself, because the user may have no other permission.
             let readable = if self.prefix.is_empty() { Bytes::from_static(b"foo") } else { self.prefix.clone() };
             let now = self.client.range(pb::RangeRequest { key: readable, ..Default::default() }).await?;
             self.revision = now.header.map_or(0, |header| header.revision);
@@ -105,19 +105,19 @@ impl Mirror {
         Ok(Some(page))
     }
 
-    /// What changes behind the pages, oldest first.
+    /// Returns a watch on the changes after the mirrored revision.
     ///
     /// # Panics
-    /// When no page was read: there is no revision to begin behind.
+    /// Panics if there is no revision yet because no page has been read.
     pub fn changes(&self) -> Watch {
-        assert!(self.revision > 0, "changes begin behind the pages: next_page comes first");
+        assert!(self.revision > 0, "next_page must be called before changes");
         let (key, range_end) = range_of(&self.prefix);
         let start_revision = self.revision.saturating_add(1);
         self.client.watch(pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() })
     }
 }
 
-/// How many keys the next page should have, when so many took so many bytes.
+/// Returns the key limit for the next page, given the key count and size of the previous page.
 fn fitting(keys: i64, bytes: i64) -> i64 {
     (keys.saturating_mul(PAGE_BYTES) / bytes).clamp(1, PAGE_KEYS_MAX)
 }

@@ -1,7 +1,6 @@
-//! Keys below a prefix that the caller does not see (clientv3 `namespace`).
+//! Transparent key prefixing (clientv3's `namespace`).
 //!
-//! Requests get the prefix, answers lose it. Requests without a key are refused, as the server would refuse them without
-//! a namespace: with one they would mean the prefix itself.
+//! The prefix is added to requests and stripped from responses. An empty key is rejected, as the server would reject it without a namespace, because it would otherwise address the prefix itself.
 
 use crate::error::Error;
 use api::pb::etcdserverpb as pb;
@@ -10,22 +9,22 @@ use bytes::Bytes;
 use pb::request_op::Request;
 use pb::response_op::Response;
 
-/// `range_end` of everything from a key on.
+/// The `range_end` that selects all keys from the start key onward.
 const TO_THE_END: &[u8] = b"\0";
 
-/// A prefix that all keys have.
+/// A key prefix that is added to requests and stripped from responses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Namespace {
     prefix: Bytes,
 }
 
 impl Namespace {
-    /// The namespace of keys that begin with `prefix`.
+    /// Creates the namespace of the keys that start with `prefix`.
     pub fn new(prefix: impl Into<Bytes>) -> Namespace {
         Namespace { prefix: prefix.into() }
     }
 
-    /// What the keys begin with.
+    /// Returns the key prefix.
     pub fn prefix(&self) -> &Bytes {
         &self.prefix
     }
@@ -34,7 +33,7 @@ impl Namespace {
         [&self.prefix[..], key].concat().into()
     }
 
-    /// A range as it is in the store. What goes to the end of all keys goes to the end of the namespace.
+    /// Adds the prefix to a key range. An unbounded range is limited to the end of the namespace.
     pub fn interval(&self, key: &[u8], end: &[u8]) -> (Bytes, Bytes) {
         let end = match end {
             [] => Bytes::new(),
@@ -52,34 +51,34 @@ impl Namespace {
         Ok(())
     }
 
-    /// Puts a read into the namespace.
+    /// Adds the prefix to a range request.
     ///
     /// # Errors
-    /// It has no key.
+    /// Fails if the key is empty.
     pub fn range(&self, request: &mut pb::RangeRequest) -> Result<(), Error> {
         self.enter(&mut request.key, &mut request.range_end)
     }
 
-    /// Puts a write into the namespace.
+    /// Adds the prefix to a put request.
     ///
     /// # Errors
-    /// It has no key.
+    /// Fails if the key is empty.
     pub fn put(&self, request: &mut pb::PutRequest) -> Result<(), Error> {
         self.enter(&mut request.key, &mut Bytes::new())
     }
 
-    /// Puts a deletion into the namespace.
+    /// Adds the prefix to a delete request.
     ///
     /// # Errors
-    /// It has no key.
+    /// Fails if the key is empty.
     pub fn delete_range(&self, request: &mut pb::DeleteRangeRequest) -> Result<(), Error> {
         self.enter(&mut request.key, &mut request.range_end)
     }
 
-    /// Puts all of a transaction into the namespace.
+    /// Adds the prefix to all comparisons and operations of a transaction.
     ///
     /// # Errors
-    /// Something in it has no key.
+    /// Fails if any key is empty.
     pub fn txn(&self, request: &mut pb::TxnRequest) -> Result<(), Error> {
         for compare in &mut request.compare {
             self.enter(&mut compare.key, &mut compare.range_end)?;
@@ -90,19 +89,19 @@ impl Namespace {
                 Some(Request::RequestPut(put)) => self.put(put)?,
                 Some(Request::RequestDeleteRange(delete)) => self.delete_range(delete)?,
                 Some(Request::RequestTxn(txn)) => self.txn(txn)?,
-                // The server refuses it.
+                // The server rejects an empty operation.
                 None => {}
             }
         }
         Ok(())
     }
 
-    /// Puts a watch into the namespace. One of `["", "\0")` is of all of it.
+    /// Adds the prefix to a watch request. The range `["", "\0")` covers the whole namespace.
     pub fn watch(&self, request: &mut pb::WatchCreateRequest) {
         (request.key, request.range_end) = self.interval(&request.key, &request.range_end);
     }
 
-    /// Takes the prefix off a key.
+    /// Strips the prefix from a key.
     pub fn leave(&self, kv: &mut KeyValue) {
         if kv.key.starts_with(&self.prefix) {
             kv.key = kv.key.slice(self.prefix.len()..);
@@ -113,27 +112,27 @@ impl Namespace {
         kvs.into_iter().for_each(|kv| self.leave(kv));
     }
 
-    /// Takes the prefix off what was read.
+    /// Strips the prefix from the keys of a range response.
     pub fn ranged(&self, response: &mut pb::RangeResponse) {
         self.leave_all(&mut response.kvs);
     }
 
-    /// Takes the prefix off a piece of what was read.
+    /// Strips the prefix from the keys in one chunk of a streamed range.
     pub fn streamed(&self, response: &mut pb::RangeStreamResponse) {
         response.range_response.iter_mut().for_each(|piece| self.ranged(piece));
     }
 
-    /// Takes the prefix off what was there before a write.
+    /// Strips the prefix from the previous key-value pair of a put response.
     pub fn put_done(&self, response: &mut pb::PutResponse) {
         self.leave_all(&mut response.prev_kv);
     }
 
-    /// Takes the prefix off what was deleted.
+    /// Strips the prefix from the deleted keys of a delete response.
     pub fn deleted(&self, response: &mut pb::DeleteRangeResponse) {
         self.leave_all(&mut response.prev_kvs);
     }
 
-    /// Takes the prefix off all that a transaction answered.
+    /// Strips the prefix from all responses of a transaction.
     pub fn txn_done(&self, response: &mut pb::TxnResponse) {
         for done in &mut response.responses {
             match &mut done.response {
@@ -146,7 +145,7 @@ impl Namespace {
         }
     }
 
-    /// Takes the prefix off events.
+    /// Strips the prefix from the keys of watch events.
     pub fn watched(&self, response: &mut pb::WatchResponse) {
         for event in &mut response.events {
             self.leave_all(&mut event.kv);
@@ -154,7 +153,7 @@ impl Namespace {
         }
     }
 
-    /// Leaves a lease's keys of the namespace, without the prefix.
+    /// Drops a lease's attached keys that are outside the namespace, and strips the prefix from the rest.
     pub fn attached(&self, response: &mut pb::LeaseTimeToLiveResponse) {
         response.keys.retain(|key| key.starts_with(&self.prefix));
         for key in &mut response.keys {
@@ -167,7 +166,7 @@ impl Namespace {
 mod tests {
     use super::*;
 
-    /// clientv3's own table (`namespace/util_test.go`) says the same.
+    /// The expected ranges match clientv3's `namespace/util_test.go`.
     #[test]
     fn ranges_stay_in_their_namespace() {
         let interval = |prefix: &'static [u8], key: &[u8], end: &[u8]| Namespace::new(prefix).interval(key, end);

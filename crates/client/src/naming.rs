@@ -1,12 +1,10 @@
-//! Where a service is to be found: addresses below a name that all agree on, as clientv3's `naming/endpoints` and gRPC's resolver
-//! for etcd keep them.
+//! Service discovery. Stores the addresses of a service under a target name, in the format of clientv3's `naming/endpoints` and etcd's gRPC resolver.
 //!
 //! ```text
-//! TARGET/NAME  =  {"Op":0,"Addr":"ADDRESS","Metadata":ANYTHING}     one key for each instance, mostly with its lease
+//! TARGET/NAME  =  {"Op":0,"Addr":"ADDRESS","Metadata":ANYTHING}     one key per instance, usually with a lease
 //! ```
 //!
-//! Differences from Go's manager: whoever watches is also told when a value is no longer an endpoint's (as of a deletion), and a
-//! compaction is no end: all are read again, and what differs is told.
+//! There are two differences from Go's endpoint manager. A value that stops being a valid endpoint is reported as a deletion. A watch survives compaction by reading all endpoints again and reporting the differences.
 
 use crate::call::Client;
 use crate::error::Error;
@@ -21,51 +19,50 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use tonic::Code;
 
-/// Endpoints of one target that are read at most; more are an error, for a part of them would look like all.
+/// Maximum number of endpoints per target. Exceeding it is an error, because a partial list would look complete.
 pub const ENDPOINTS_MAX: usize = 16 << 10;
-/// Bytes of an endpoint's value at most, written and read; a longer value is no endpoint's.
+/// Maximum size of an encoded endpoint, in bytes. Larger values are rejected on write and ignored on read.
 pub const VALUE_BYTES_MAX: usize = 64 << 10;
 
-/// An address, and what its owner says about it.
+/// The address and metadata of a service instance.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Endpoint {
-    /// What clients dial: host and port.
+    /// Address that clients dial, as `host:port`.
     pub addr: String,
-    /// `null`: nothing.
+    /// Application-defined metadata, or `null` if there is none.
     pub metadata: Value,
 }
 
 /// A change of one endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Update {
-    /// It is there from now on, or has another value.
+    /// An endpoint was added or changed.
     Add {
-        /// Its key.
+        /// Name of the endpoint, relative to the target.
         name: Bytes,
-        /// Its value.
+        /// The new address and metadata.
         endpoint: Endpoint,
     },
-    /// It is gone.
+    /// An endpoint was removed.
     Delete {
-        /// Its key.
+        /// Name of the endpoint, relative to the target.
         name: Bytes,
     },
 }
 
 impl Endpoint {
-    /// An address without metadata.
+    /// Creates an endpoint without metadata.
     pub fn new(addr: impl Into<String>) -> Endpoint {
         Endpoint { addr: addr.into(), metadata: Value::Null }
     }
 
-    /// The value of its key, byte for byte Go's (but for the digits of fractions).
+    /// Encodes the endpoint as JSON. The bytes match Go's, except for the digits of floating-point numbers.
     pub fn encode(&self) -> String {
         let metadata = escaped(&self.metadata.to_string());
         format!("{{\"Op\":0,\"Addr\":{},\"Metadata\":{metadata}}}", go::json_string(&self.addr))
     }
 
-    /// Reads the value of a key by the rules of Go's `json.Unmarshal`: names in any case, what is missing or `null` is empty,
-    /// `Op` says nothing. `None`: it is no endpoint's, or has neither address nor metadata.
+    /// Parses an endpoint as Go's `json.Unmarshal` does: field names are case-insensitive, and missing or `null` fields are empty. The value of `Op` is unused. Returns `None` if `value` is invalid or has neither address nor metadata.
     pub fn parse(value: &[u8]) -> Option<Endpoint> {
         if value.len() > VALUE_BYTES_MAX {
             return None;
@@ -89,7 +86,7 @@ impl Endpoint {
     }
 }
 
-/// JSON as `encoding/json` writes it. These stand in texts only, where they may be written by number.
+/// Applies the HTML escaping of Go's `encoding/json`. The affected characters occur only inside JSON strings, where `\u` escapes are valid.
 fn escaped(json: &str) -> String {
     let mut out = String::with_capacity(json.len());
     for c in json.chars() {
@@ -101,17 +98,17 @@ fn escaped(json: &str) -> String {
     out
 }
 
-/// The endpoints of one target.
+/// Registers, lists and watches the endpoints of one target (a service name).
 ///
 /// ```no_run
 /// use client::naming::{Endpoint, Naming, Update};
 /// # async fn example() -> Result<(), client::Error> {
 /// let client = client::Client::connect(client::Config::default()).await?;
 /// let shop = Naming::new(&client, "services/shop")?;
-/// // This instance, for as long as its session lives.
+/// // Register this instance for the lifetime of its session.
 /// let session = client::Session::new(&client, 10).await?;
 /// shop.add("a", &Endpoint::new("10.0.0.1:8080"), session.lease()).await?;
-/// // Everybody, now and later.
+/// // Receive all current instances, then every change.
 /// let mut updates = shop.watch();
 /// let follow = async {
 ///     loop {
@@ -123,7 +120,7 @@ fn escaped(json: &str) -> String {
 ///         }
 ///     }
 /// };
-/// // Whoever waits for its end keeps the session alive.
+/// // Polling `until_expired` keeps the session alive.
 /// tokio::select! {
 ///     outcome = follow => outcome,
 ///     () = session.until_expired() => Err(client::Error::SessionExpired),
@@ -133,51 +130,49 @@ fn escaped(json: &str) -> String {
 #[derive(Clone, Debug)]
 pub struct Naming {
     client: Client,
-    /// What all keys begin with: `TARGET/`.
+    /// Common prefix of the endpoint keys: `TARGET/`.
     prefix: Bytes,
 }
 
 impl Naming {
-    /// The endpoints below `target/`.
+    /// Creates a manager for the endpoints under `target/`.
     ///
     /// # Errors
     /// The target is empty.
     pub fn new(client: &Client, target: impl AsRef<[u8]>) -> Result<Naming, Error> {
         let target = target.as_ref();
         if target.is_empty() {
-            return Err(invalid("invalid target: it is empty; name what the endpoints are of".into()));
+            return Err(invalid("invalid target: the service name is empty".into()));
         }
         Ok(Naming { client: client.clone(), prefix: [target, b"/"].concat().into() })
     }
 
-    /// The key of an endpoint.
+    /// Returns the etcd key of the endpoint called `name`.
     pub fn key(&self, name: impl AsRef<[u8]>) -> Bytes {
         [&self.prefix[..], name.as_ref()].concat().into()
     }
 
-    /// Writes an endpoint. With a lease it goes when the lease does; 0: it stays until it is deleted.
+    /// Adds or replaces an endpoint. It is removed when `lease` expires, or stays until deleted if `lease` is 0.
     ///
     /// # Errors
-    /// Its value is too large, or the server's. When the answer is lost the endpoint may be there or not; adding it again does
-    /// no harm.
+    /// Fails if the value is too large or the server returns an error. If the response is lost, the endpoint may or may not have been added. Retrying is safe.
     pub async fn add(&self, name: impl AsRef<[u8]>, endpoint: &Endpoint, lease: i64) -> Result<(), Error> {
         let name = Bytes::copy_from_slice(name.as_ref());
         self.update(&[Update::Add { name, endpoint: endpoint.clone() }], lease).await
     }
 
-    /// Deletes an endpoint; none there is no error.
+    /// Deletes an endpoint. Succeeds if it does not exist.
     ///
     /// # Errors
-    /// The server's.
+    /// Fails if the server returns an error.
     pub async fn delete(&self, name: impl AsRef<[u8]>) -> Result<(), Error> {
         self.update(&[Update::Delete { name: Bytes::copy_from_slice(name.as_ref()) }], 0).await
     }
 
-    /// Adds and deletes several at once: whoever reads or watches sees all of it or nothing. All that are added have the same
-    /// lease (0: none).
+    /// Applies several updates atomically. All added endpoints are attached to `lease`, unless it is 0.
     ///
     /// # Errors
-    /// A value is too large, or the server's: a name that comes twice, more updates than a transaction may have.
+    /// Fails if a value is too large or the server returns an error, for example for a duplicate name or too many operations in one transaction.
     pub async fn update(&self, updates: &[Update], lease: i64) -> Result<(), Error> {
         let success = updates.iter().map(|update| self.operation(update, lease)).collect::<Result<_, _>>()?;
         self.client.txn(pb::TxnRequest { success, ..Default::default() }).await.map(drop)
@@ -199,11 +194,10 @@ impl Naming {
         }))
     }
 
-    /// All endpoints by their names, as some member knows them: without a quorum too, and maybe a moment old. Values that are
-    /// no endpoints are left out.
+    /// Returns all endpoints by name, skipping invalid values. The read is serializable, so it works without a quorum but may be stale.
     ///
     /// # Errors
-    /// There are more than [`ENDPOINTS_MAX`] keys, or the server's.
+    /// Fails if there are more than [`ENDPOINTS_MAX`] keys or the server returns an error.
     pub async fn list(&self) -> Result<BTreeMap<Bytes, Endpoint>, Error> {
         self.read(true).await.map(|(found, _)| found)
     }
@@ -232,39 +226,39 @@ impl Naming {
     fn too_many(&self) -> Error {
         let below = String::from_utf8_lossy(&self.prefix);
         let message =
-            format!("endpoints: more than {ENDPOINTS_MAX} keys below {below}: is the target meant for endpoints?");
+            format!("endpoints: more than {ENDPOINTS_MAX} keys under {below}; check that the target holds only endpoints");
         Error::Rpc { code: Code::ResourceExhausted, message }
     }
 
-    /// All endpoints, then every change. Nothing is sent before the first [`Updates::next`].
+    /// Returns a stream of all current endpoints, followed by every change. No request is sent before the first [`Updates::next`].
     pub fn watch(&self) -> Updates {
         Updates { naming: self.clone(), known: Known::default(), watch: None, begun: false }
     }
 }
 
-/// An error of the caller's, with the code that Go's manager has for it.
+/// Returns an `InvalidArgument` error, the code that Go's endpoint manager uses for bad input.
 fn invalid(message: String) -> Error {
     Error::Rpc { code: Code::InvalidArgument, message: format!("endpoints: {message}") }
 }
 
-/// The endpoints of a target as they come and go.
+/// A stream of changes to the endpoints of a target.
 #[derive(Debug)]
 pub struct Updates {
     naming: Naming,
     known: Known,
-    /// `None`: all are to be read (again).
+    /// The active watch, or `None` if all endpoints must be read first.
     watch: Option<Watch>,
-    /// Whether the first answer was given.
+    /// Whether the initial list has been returned.
     begun: bool,
 }
 
 impl Updates {
-    /// First all endpoints, even if there are none; then what changes, in order. Connections that break are opened anew, and
-    /// nothing is missed: where history was compacted meanwhile, all are read again and what differs is told. Nothing is lost
-    /// when the future is dropped before it is done.
+    /// Returns all endpoints on the first call, even if there are none, and the next changes on later calls.
+    ///
+    /// Broken connections are reestablished. If the history was compacted in the meantime, all endpoints are read again and the differences are returned. This method is cancel safe.
     ///
     /// # Errors
-    /// The server's, or more than [`ENDPOINTS_MAX`] endpoints. Asking again goes on from what was told before.
+    /// Fails if the server returns an error or there are more than [`ENDPOINTS_MAX`] endpoints. The next call resumes from the last returned state.
     pub async fn next(&mut self) -> Result<Vec<Update>, Error> {
         loop {
             let first = !self.begun;
@@ -281,7 +275,7 @@ impl Updates {
         }
     }
 
-    /// What an answer of the watch says. Without the watch all are read again next time.
+    /// Converts a watch response to updates. Drops the watch if it cannot continue, so that the next call reads all endpoints again.
     fn take(&mut self, response: Result<Option<pb::WatchResponse>, Error>) -> Result<Vec<Update>, Error> {
         let watch = self.watch.take();
         match response? {
@@ -293,19 +287,19 @@ impl Updates {
                 self.watch = watch.filter(|_| whole);
                 Ok(updates)
             }
-            // Compacted: what happened meanwhile shows in what is there now.
+            // The history was compacted. The next full read finds the missed changes.
             Some(_) | None => Ok(Vec::new()),
         }
     }
 
-    /// The first time any member may answer. After a compaction one that lags would not do.
+    /// Reads all endpoints and starts a watch. Only the first read is serializable, because a lagging member could undo updates that were already reported.
     async fn read_all(&mut self) -> Result<Vec<Update>, Error> {
         let (found, revision) = self.naming.read(!self.begun).await?;
         let request = pb::WatchCreateRequest {
             key: self.naming.prefix.clone(),
             range_end: prefix_end(&self.naming.prefix),
             start_revision: revision + 1,
-            // The watch goes on from where it was told to be, not from the last change, which may be compacted by then.
+            // Progress notifications let the watch resume from a recent revision instead of the last change, which may have been compacted.
             progress_notify: true,
             ..Default::default()
         };
@@ -315,12 +309,12 @@ impl Updates {
     }
 }
 
-/// What was told so far.
+/// The endpoints reported to the caller so far.
 #[derive(Debug, Default)]
 struct Known(BTreeMap<Bytes, Endpoint>);
 
 impl Known {
-    /// Now these are there: what leads from what was told to them.
+    /// Replaces the set with `found` and returns the differences as updates.
     fn replace(&mut self, found: BTreeMap<Bytes, Endpoint>) -> Vec<Update> {
         let old = std::mem::replace(&mut self.0, found);
         let gone = old.keys().filter(|name| !self.0.contains_key(*name));
@@ -330,7 +324,7 @@ impl Known {
         deleted.chain(added).collect()
     }
 
-    /// Follows events; answers also whether it could follow all of them, which it can't beyond the limit.
+    /// Applies watch events. Returns the updates, and `false` if it stopped early at `ENDPOINTS_MAX`.
     fn apply(&mut self, naming: &Naming, events: &[Event]) -> (Vec<Update>, bool) {
         let mut updates = Vec::new();
         for event in events {
@@ -375,7 +369,7 @@ mod tests {
         Update::Delete { name: name.into() }
     }
 
-    /// Written by Go's manager (client/v3 v3.7.1).
+    /// The expected values were written by Go's endpoint manager (client/v3 v3.7.1).
     #[test]
     fn values_are_those_of_go() {
         let all = json!({"b": ["<&>", 1, null], "a": {"x": true}});

@@ -1,5 +1,4 @@
-//! Reads that never go back in time (clientv3 `ordering`): a serializable read may be answered by a member that lags, so an
-//! answer older than one that was seen before is asked for again, of another member.
+//! Monotonic reads (clientv3's `ordering`). A lagging member may serve a serializable read, so a response with an older revision than one already seen is discarded and the read is retried on another member.
 
 use crate::call::Client;
 use crate::error::Error;
@@ -8,23 +7,22 @@ use pb::request_op::Request;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// Each endpoint is asked so often before it is believed that none is new enough (clientv3's
-/// `NewOrderViolationSwitchEndpointClosure`, which counts over all calls; here each call begins anew).
+/// Number of attempts per endpoint before concluding that all members are stale. clientv3's `NewOrderViolationSwitchEndpointClosure` counts across all calls, whereas this limit is per call.
 const ROUNDS_MAX: usize = 5;
 
-/// A client whose reads have revisions that never fall. Clones share what they saw.
+/// A client whose reads never return an older revision than earlier reads. Clones share the highest revision seen.
 #[derive(Clone, Debug)]
 pub struct Ordered {
     client: Client,
     seen: Seen,
 }
 
-/// The newest revision that was seen.
+/// The highest revision seen in any response.
 #[derive(Clone, Debug, Default)]
 struct Seen(Arc<AtomicI64>);
 
 impl Seen {
-    /// Whether an answer is as new as all that were there when its request was sent.
+    /// Records a response's revision and returns whether it is at least `before`, the highest revision seen when the request was sent.
     fn admits(&self, before: i64, header: Option<&pb::ResponseHeader>) -> bool {
         let revision = header.map_or(0, |header| header.revision);
         self.0.fetch_max(revision, Ordering::AcqRel);
@@ -37,22 +35,22 @@ impl Seen {
 }
 
 impl Client {
-    /// The same client, whose reads never go back.
+    /// Returns a client whose reads never go back to an older revision.
     pub fn ordered(&self) -> Ordered {
         Ordered { client: self.clone(), seen: Seen::default() }
     }
 }
 
 impl Ordered {
-    /// The same with another client of the same cluster, such as one with another token.
+    /// Returns a handle that shares the highest revision seen but uses another client of the same cluster, for example one with a different token.
     pub fn with(&self, client: Client) -> Ordered {
         Ordered { client, seen: self.seen.clone() }
     }
 
-    /// Reads keys, as they were at the newest revision seen so far or later.
+    /// Reads keys at the highest revision seen so far, or later.
     ///
     /// # Errors
-    /// The server's, that the deadline passed, or that no member is as new as what was seen.
+    /// Fails if the server returns an error, the deadline expires, or no member has reached that revision.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         let before = self.seen.now();
         for _ in 0..self.attempts() {
@@ -64,11 +62,10 @@ impl Ordered {
         Err(Error::NoGreaterRevision)
     }
 
-    /// Compares, then does one list of requests or the other. A transaction that writes is never sent twice: its revision is
-    /// the newest there is.
+    /// Executes a transaction. One that may write is never resent, because it always runs at the latest revision.
     ///
     /// # Errors
-    /// The server's, that the deadline passed, or that no member is as new as what was seen.
+    /// Fails if the server returns an error, the deadline expires, or no member has reached the highest revision seen.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         let before = self.seen.now();
         for _ in 0..self.attempts() {
@@ -85,7 +82,7 @@ impl Ordered {
     }
 }
 
-/// Whether a transaction may have changed something.
+/// Returns whether either branch of a transaction contains a write.
 fn writes(request: &pb::TxnRequest) -> bool {
     request.success.iter().chain(&request.failure).any(|operation| match &operation.request {
         Some(Request::RequestRange(_)) | None => false,
@@ -104,7 +101,7 @@ mod tests {
         let header = |revision| pb::ResponseHeader { revision, ..Default::default() };
         let take = |revision| seen.admits(seen.now(), Some(&header(revision)));
         assert_eq!([5, 5, 4, 7, 6, 7].map(take), [true, true, false, true, false, true]);
-        // A request that was sent before the newer answer came may have the older one.
+        // A request sent before the newer response arrived may return an older revision.
         assert!(seen.admits(3, Some(&header(4))));
     }
 }

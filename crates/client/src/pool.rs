@@ -1,13 +1,12 @@
-//! The endpoints: connected when needed, used in turn, left alone for a while after a failure.
+//! Connection pool. Endpoints are dialed on demand, used round-robin, and backed off after a failure.
 //!
 //! ```text
-//! Idle ─► Dialling ─► Up ─(the connection ends)─► Idle
+//! Idle ─► Dialing ─► Up ─(connection closes)─► Idle
 //!            │  ▲
-//!            ▼  │ when the wait is over and somebody asks
+//!            ▼  │ backoff has elapsed and a call needs a connection
 //!            Down
 //! ```
-//! Who calls waits for an endpoint, not for one attempt: dialling goes on without him, so that a host that does not answer holds
-//! a call up for [`HEAD_START`] and no longer, and is known to be down afterwards.
+//! Dialing runs in a background task, and a call waits for any endpoint to be ready. An unresponsive host therefore delays a call by at most [`HEAD_START`], and is marked as down once the dial fails.
 
 use crate::cause::Cause;
 use crate::config::{Address, Config};
@@ -21,28 +20,28 @@ use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// Wait after the first failure to connect, and the most (clientv3's dialler waits at most 3 s).
+/// Initial and maximum reconnect backoff. clientv3's dialer also waits at most 3 s.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(3);
-/// So long an endpoint whose turn it is may take before the next one is dialled, too (RFC 8305, 5).
+/// Time to wait for one endpoint to connect before also dialing the next (RFC 8305, section 5).
 const HEAD_START: Duration = Duration::from_millis(250);
 
-/// The endpoints of one client.
+/// A client's connections, at most one per endpoint.
 #[derive(Debug)]
 pub struct Pool {
-    /// Replaced as a whole, when endpoints come or go.
+    /// Per-endpoint state. The whole list is replaced when the endpoints change.
     slots: RwLock<Slots>,
     next: AtomicUsize,
     setup: Arc<Setup>,
 }
 
-/// What all endpoints are dialled with.
+/// Dial settings shared by all endpoints of a pool.
 #[derive(Debug)]
 struct Setup {
     config: Config,
-    /// What connections are secured with, or why they can't be.
+    /// The TLS client (`None` for plaintext), or the error from loading the TLS configuration.
     secure: Result<Option<tls::Client>, String>,
-    /// An attempt to connect has ended.
+    /// Notified whenever a connection attempt finishes.
     news: Notify,
 }
 
@@ -50,7 +49,7 @@ type Slots = Arc<[Arc<Slot>]>;
 
 #[derive(Debug)]
 struct Slot {
-    /// As the configuration names it.
+    /// The endpoint as written in the configuration.
     endpoint: String,
     address: Address,
     state: Mutex<State>,
@@ -60,7 +59,7 @@ struct Slot {
 struct State {
     phase: Phase,
     backoff: Duration,
-    /// Why the last attempt failed, and when.
+    /// Time and error message of the last failed connection attempt.
     failure: Option<(Instant, String)>,
     /// Whether an attempt has timed out since the last success. Later attempts then get more time.
     has_timed_out: bool,
@@ -74,18 +73,18 @@ enum Phase {
         task: JoinHandle<()>,
     },
     Up(Arc<Link>),
-    /// Not dialled before.
+    /// The last attempt failed. The endpoint is not dialed again before `until`.
     Down {
         until: Instant,
     },
 }
 
-/// What there is to do about an endpoint.
+/// Whether an endpoint can serve a call now.
 enum Look {
     Take(Arc<Link>),
-    /// It is being dialled; until then it is not worth asking others.
+    /// A dial is in progress. Other endpoints are not tried before the given time.
     Expect(Instant),
-    /// It is to be dialled then.
+    /// The endpoint is backing off and may be dialed again at the given time.
     Rest(Instant),
 }
 
@@ -98,7 +97,7 @@ impl Pool {
         Pool { slots, next: AtomicUsize::new(first.into()), setup: Arc::new(setup) }
     }
 
-    /// Whether connections can be secured, where they have to be.
+    /// Returns the error from loading the TLS configuration, if there was one.
     pub fn secured(&self) -> Result<(), &String> {
         self.setup.secure.as_ref().map(drop)
     }
@@ -111,12 +110,12 @@ impl Pool {
         self.slots.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How many endpoints there are.
+    /// Returns the number of endpoints.
     pub fn len(&self) -> usize {
         self.slots().len()
     }
 
-    /// Asks these from now on; those that were asked before keep their connections. Calls that are under way go on.
+    /// Replaces the endpoints. Those that remain keep their connections, and in-flight calls continue.
     pub fn replace(&self, endpoints: &[String]) {
         let before = self.slots();
         let known = |endpoint: &String| before.iter().find(|slot| slot.endpoint == *endpoint).cloned();
@@ -124,23 +123,22 @@ impl Pool {
         *self.slots.write().unwrap_or_else(PoisonError::into_inner) = slots;
     }
 
-    /// What it asks.
+    /// Returns the current endpoints.
     pub fn endpoints(&self) -> Vec<String> {
         self.slots().iter().map(|slot| slot.endpoint.clone()).collect()
     }
 
-    /// The first endpoint without its scheme: what Go's client calls its target.
+    /// Returns the first endpoint without its scheme, which Go's client logs as its target.
     pub fn target(&self) -> String {
         self.slots().first().map(|slot| slot.address.authority().to_owned()).unwrap_or_default()
     }
 
-    /// The next endpoint that is connected or can be. Waits for one until the deadline; then tells the last failure, also
-    /// when the deadline comes while another attempt is under way.
+    /// Waits for a connection to the next available endpoint. At the deadline, returns the latest dial error, even if another attempt is in progress.
     pub async fn ready(&self, deadline: Option<Instant>) -> Result<Arc<Link>, String> {
         let first = self.next.fetch_add(1, Ordering::Relaxed);
         loop {
             let mut news = pin!(self.setup.news.notified());
-            // What ends from now on is news.
+            // Register before checking the endpoints, so that no notification is missed.
             news.as_mut().enable();
             let again_at = match self.look(first) {
                 Ok(link) => return Ok(link),
@@ -153,8 +151,7 @@ impl Pool {
         }
     }
 
-    /// Asks the endpoints in turn, and has them dialled as need be. Without a connection: when to look again, unless there are
-    /// news before.
+    /// Returns the first ready connection in round-robin order from index `first`, starting dials as needed. Otherwise returns the time at which to check again, unless a dial finishes earlier.
     fn look(&self, first: usize) -> Result<Arc<Link>, Option<Instant>> {
         let (slots, now) = (self.slots(), Instant::now());
         let mut again_at: Option<Instant> = None;
@@ -169,7 +166,7 @@ impl Pool {
         Err(again_at)
     }
 
-    /// A call's time was over first. Answers the last failure.
+    /// Records a timeout for endpoints still being dialed when a call's deadline expires, and returns the latest dial error.
     fn over(&self) -> String {
         let config = self.config();
         let mut last: Option<(Instant, String)> = None;
@@ -184,7 +181,7 @@ impl Pool {
     }
 }
 
-/// The future's value, unless the deadline comes first.
+/// Returns the output of `future`, or `None` if the deadline expires first.
 pub async fn within<T>(deadline: Option<Instant>, future: impl Future<Output = T>) -> Option<T> {
     match deadline {
         Some(deadline) => tokio::time::timeout_at(deadline, future).await.ok(),
@@ -201,13 +198,13 @@ impl Slot {
         })
     }
 
-    /// What there is to do about it; it is dialled where its time has come.
+    /// Returns the endpoint's readiness, and starts a dial if one is due.
     fn look(self: &Arc<Slot>, setup: &Arc<Setup>, now: Instant) -> Look {
         let mut state = self.state.lock();
         let since = match &state.phase {
             Phase::Up(link) if !link.is_lost() => return Look::Take(link.clone()),
             Phase::Down { until } if *until > now => return Look::Rest(*until),
-            // A task that ended without a word went with its runtime.
+            // A task that finished without updating the phase was dropped with its runtime, so dial again in that case.
             Phase::Dialling { since, task } if !task.is_finished() => *since,
             _ => {
                 let timeout = attempt_timeout(&setup.config, state.has_timed_out);
@@ -217,11 +214,11 @@ impl Slot {
                 now
             }
         };
-        // Who failed before is waited for only when there is nobody else.
+        // An endpoint that failed before gets no head start over the others.
         Look::Expect(if state.failure.is_none() { since + HEAD_START } else { now })
     }
 
-    /// One attempt. An endpoint that nobody asks any more has nothing to tell.
+    /// Makes one connection attempt and stores the result, unless the endpoint has been removed in the meantime.
     async fn connect(slot: Weak<Slot>, endpoint: String, setup: Arc<Setup>, timeout: Duration) {
         let dialled = match &setup.secure {
             Ok(secure) => dial(&endpoint, &setup.config, secure.as_ref(), timeout).await,

@@ -1,4 +1,4 @@
-//! What a server speaks, asked once, for whoever explains a connection that was closed without a word.
+//! Detects a server's protocol, to explain why it closed a connection without sending anything.
 
 use crate::config::Address;
 use std::io;
@@ -6,26 +6,26 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-/// HTTP/2's preface and empty settings: what any client of gRPC begins with.
+/// The HTTP/2 client preface and an empty SETTINGS frame, which start every gRPC connection.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
-/// What an endpoint's server speaks.
+/// The protocol detected at an endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Speaks {
-    /// HTTP/2 in plain text.
+    /// Plaintext HTTP/2.
     Plain,
-    /// HTTP/1.1 in plain text, and no HTTP/2.
+    /// Plaintext HTTP/1.1 without HTTP/2 support.
     Http1,
-    /// TLS.
+    /// The server expects TLS.
     Tls,
-    /// It took the connection, and said nothing that we know.
+    /// The server accepted the connection, but sent nothing recognizable.
     Unknown,
 }
 
-/// Asks an endpoint what its server speaks: first in plain text, then with TLS. No certificate is judged, none is shown.
+/// Detects an endpoint's protocol by trying plaintext first and then TLS. No certificate is verified or presented.
 ///
 /// # Errors
-/// There is no connection, or not in this time.
+/// Fails if the connection fails or `timeout` expires.
 pub async fn speaks(endpoint: &str, time: Duration) -> io::Result<Speaks> {
     let asking = async {
         let address = Address::parse(endpoint);
@@ -40,11 +40,11 @@ pub async fn speaks(endpoint: &str, time: Duration) -> io::Result<Speaks> {
     tokio::time::timeout(time, asking).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// What comes for a preface; zeros where less came.
+/// Sends the HTTP/2 preface and returns the first five response bytes, padded with zeros.
 async fn first_bytes(address: &Address) -> io::Result<[u8; 5]> {
     let mut stream = connect(address).await?;
     let mut bytes = [0; 5];
-    // A server that closes at once says nothing: zeros.
+    // If the server closes the connection immediately, all bytes stay zero.
     if stream.write_all(PREFACE).await.is_ok() {
         let mut filled = 0;
         while let Ok(read @ 1..) = stream.read(&mut bytes[filled..]).await {
@@ -54,7 +54,7 @@ async fn first_bytes(address: &Address) -> io::Result<[u8; 5]> {
     Ok(bytes)
 }
 
-/// Whether anything of TLS comes for a client's hello.
+/// Returns whether the server responds to a TLS ClientHello with a handshake or an alert.
 async fn shakes_hands(address: &Address) -> io::Result<bool> {
     let settings = tls::Settings { skip_verify: true, ..tls::Settings::default() };
     let client =

@@ -1,5 +1,4 @@
-//! clientv3's concurrency recipes, over plain requests as in Go: locks and elections that its users hold together with
-//! ours exclude each other, because keys and comparisons are the same.
+//! Sessions, locks and elections, built on plain KV requests like clientv3's `concurrency` package. The keys and comparisons are the same, so Go and Rust clients can contend for the same lock or election.
 
 use crate::call::Client;
 use crate::error::Error;
@@ -13,30 +12,30 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A session's lease when no time is asked for, seconds (etcd `defaultSessionTTL`).
+/// Default session TTL, in seconds (clientv3's `defaultSessionTTL`).
 const SESSION_TTL: i64 = 60;
-/// No key was created at this revision.
+/// Sentinel create revision that matches no key.
 const NOWHERE: i64 = -1;
 
-/// What is asked for, or the usual time where that is none.
+/// Returns the requested session TTL, or the default if it is not positive.
 pub(crate) fn session_ttl(asked: i64) -> i64 {
     if asked > 0 { asked } else { SESSION_TTL }
 }
 
-/// A lease that is kept alive as long as the session is driven ([`Session::until_expired`]).
+/// A lease that is kept alive while [`Session::until_expired`] is being polled.
 #[derive(Debug)]
 pub struct Session {
     client: Client,
     lease: i64,
-    /// The lease surely lives until then.
+    /// Earliest time at which the lease can expire.
     lives_until: Lock<Instant>,
 }
 
 impl Session {
-    /// Makes a lease of so many seconds; of 60 where that is none.
+    /// Creates a session with a lease of `ttl` seconds, or 60 seconds if `ttl` is not positive.
     ///
     /// # Errors
-    /// The server's.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn new(client: &Client, ttl: i64) -> Result<Session, Error> {
         let ttl = session_ttl(ttl);
         let sent = Instant::now();
@@ -45,13 +44,12 @@ impl Session {
         Ok(Session { client: client.clone(), lease: granted.id, lives_until })
     }
 
-    /// The lease's id.
+    /// Returns the ID of the session's lease.
     pub fn lease(&self) -> i64 {
         self.lease
     }
 
-    /// Renews the lease for as long as this is awaited; answers when it is gone, or may be: who can't reach the cluster holds
-    /// nothing any more once the TTL is over.
+    /// Renews the lease while this future is polled. Returns when the lease is gone, or may have expired because the cluster was unreachable for a whole TTL.
     pub async fn until_expired(&self) {
         let mut renewals = self.client.keep_alive_from(self.lease, self.lives_until());
         while let Ok(Some(_)) = renewals.next().await {
@@ -61,15 +59,15 @@ impl Session {
         }
     }
 
-    /// Until when the lease surely lives, as far as its last renewal says.
+    /// Returns the earliest time at which the lease can expire, based on its last renewal.
     pub fn lives_until(&self) -> Instant {
         *self.lives_until.lock()
     }
 
-    /// Revokes the lease: all that the session holds is free.
+    /// Revokes the lease, which releases all locks and leaderships of the session.
     ///
     /// # Errors
-    /// The server's.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn close(&self) -> Result<(), Error> {
         self.client.lease_revoke(pb::LeaseRevokeRequest { id: self.lease }).await.map(drop)
     }
@@ -78,14 +76,14 @@ impl Session {
         recipes::key_of(name.as_bytes(), self.lease)
     }
 
-    /// Gives the session's place in the queue for a name back.
+    /// Deletes the session's key from the queue of the lock or election `name`.
     async fn leave(&self, name: &str) -> Result<(), Error> {
         let request = pb::DeleteRangeRequest { key: self.key_below(name), ..Default::default() };
         self.client.delete_range(request).await.map(drop)
     }
 }
 
-/// Puts the session's key unless it is there, and reads who is first.
+/// Joins the queue for `name` by creating the session's key if it does not exist, and reads the head of the queue.
 async fn take_place(session: &Session, name: &str, value: Bytes) -> Result<Place, Error> {
     session.client.txn(recipes::take_place(name.as_bytes(), session.lease, value)).await.map(Place::read)
 }
@@ -115,13 +113,13 @@ async fn wait_until_first(session: &Session, name: &str, revision: i64) -> Resul
 async fn wait_or_leave(session: &Session, name: &str, revision: i64) -> Result<Option<i64>, Error> {
     let waited = wait_until_first(session, name, revision).await;
     if waited.is_err() {
-        // The first error is the one to report. If this fails too, the key goes with the lease.
+        // Report the original error. If the delete fails too, the key is removed when the lease expires.
         drop(session.leave(name).await);
     }
     waited
 }
 
-/// Whether a watch ended because what it was to go on with is compacted: who reads again has missed nothing that counts here.
+/// Returns whether the watch was canceled by compaction, from which callers recover by reading again. Any other cancellation is an error.
 fn is_compacted(response: &pb::WatchResponse) -> Result<bool, Error> {
     match response.canceled {
         true if response.compact_revision == 0 => Err(Error::WatchCanceled(response.cancel_reason.clone())),
@@ -129,7 +127,7 @@ fn is_compacted(response: &pb::WatchResponse) -> Result<bool, Error> {
     }
 }
 
-/// Waits until a key is deleted at this revision or later, or a compaction hides whether it was: callers look again.
+/// Waits until `key` is deleted at or after `start_revision`. Also returns if that history was compacted, so callers must check the key again.
 pub(crate) async fn wait_for_deletion(client: &Client, key: Bytes, start_revision: i64) -> Result<(), Error> {
     let mut watch = client.watch(pb::WatchCreateRequest { key, start_revision, ..Default::default() });
     while let Some(response) = watch.next().await? {
@@ -143,31 +141,29 @@ pub(crate) async fn wait_for_deletion(client: &Client, key: Bytes, start_revisio
     Err(Error::WatchCanceled("lost watcher waiting for delete".into()))
 }
 
-/// A lock by name.
+/// A named distributed lock.
 ///
-/// Whoever drops a waiting [`Mutex::lock`] still stands in the queue: [`Mutex::unlock`] gives the place back, or the end of the
-/// session does.
+/// Dropping a pending [`Mutex::lock`] future leaves the session in the queue until [`Mutex::unlock`] is called or the session ends.
 #[derive(Debug)]
 pub struct Mutex<'a> {
     session: &'a Session,
     name: String,
-    /// The revision at which its key was created.
+    /// Create revision of this session's lock key.
     place: AtomicI64,
 }
 
 impl<'a> Mutex<'a> {
-    /// The lock of that name, for this session.
+    /// Creates a handle to the lock `name` for `session`, without acquiring it.
     pub fn new(session: &'a Session, name: &str) -> Mutex<'a> {
         Mutex { session, name: name.to_owned(), place: AtomicI64::new(NOWHERE) }
     }
 
-    /// The key that stands for the lock while it is held.
+    /// Returns the key that represents this session's hold on the lock.
     pub fn key(&self) -> Bytes {
         self.session.key_below(&self.name)
     }
 
-    /// A comparison that is true while the session holds what [`Mutex::lock`] or [`Mutex::try_lock`] last got: a transaction
-    /// with it does nothing once the lock is lost (clientv3 `IsOwner`).
+    /// Returns a comparison that is true while the session still holds the lock acquired by the last [`Mutex::lock`] or [`Mutex::try_lock`]. Use it to guard transactions against a lost lock (clientv3's `IsOwner`).
     pub fn is_owner(&self) -> pb::Compare {
         recipes::created_is(&self.key(), self.place.load(Ordering::Relaxed))
     }
@@ -178,7 +174,7 @@ impl<'a> Mutex<'a> {
         Ok(place)
     }
 
-    /// Waits for the lock. Answers the revision of the moment it was held.
+    /// Waits for the lock and returns a revision at which it was held.
     ///
     /// # Errors
     /// [`Error::SessionExpired`] as soon as the waiter's key is deleted, for example because its lease expired. After any other
@@ -191,10 +187,10 @@ impl<'a> Mutex<'a> {
         wait_or_leave(self.session, &self.name, place.revision).await?.ok_or(Error::SessionExpired)
     }
 
-    /// Takes the lock if nobody has it, and answers the revision of that moment; `None`: somebody has it.
+    /// Acquires the lock without waiting and returns the revision at which it was held, or `None` if another session holds it.
     ///
     /// # Errors
-    /// The server's.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn try_lock(&self) -> Result<Option<i64>, Error> {
         let place = self.take_place().await?;
         if place.is_first() {
@@ -204,20 +200,19 @@ impl<'a> Mutex<'a> {
         Ok(None)
     }
 
-    /// Gives the lock, or the place in the queue, back.
+    /// Releases the lock, or leaves the queue if still waiting.
     ///
     /// # Errors
-    /// The server's.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn unlock(&self) -> Result<(), Error> {
         self.place.store(NOWHERE, Ordering::Relaxed);
         self.session.leave(&self.name).await
     }
 }
 
-/// An election by name.
+/// A named leader election.
 ///
-/// Whoever drops a waiting [`Election::campaign`] is still a candidate: [`Election::resign`] ends that, or the end of the session
-/// does.
+/// Dropping a pending [`Election::campaign`] future leaves the session a candidate until [`Election::resign`] is called or the session ends.
 #[derive(Debug)]
 pub struct Election<'a> {
     session: &'a Session,
@@ -227,12 +222,12 @@ pub struct Election<'a> {
 }
 
 impl<'a> Election<'a> {
-    /// The election of that name, with this session as a candidate.
+    /// Creates a handle through which `session` can campaign in the election `name`.
     pub fn new(session: &'a Session, name: &str) -> Election<'a> {
         Election { session, name: name.to_owned(), elected: AtomicI64::new(NOWHERE) }
     }
 
-    /// The candidate's key.
+    /// Returns this candidate's key.
     pub fn key(&self) -> Bytes {
         self.session.key_below(&self.name)
     }
@@ -263,10 +258,10 @@ impl<'a> Election<'a> {
         Ok(self.session.client.txn(request).await?.succeeded)
     }
 
-    /// Proposes another value, without a new election.
+    /// Updates the leader's value without a new election.
     ///
     /// # Errors
-    /// [`Error::NotLeader`]: it was not elected, resigned, or its session ended. The server's.
+    /// Returns [`Error::NotLeader`] if this candidate was not elected, has resigned or has lost its session. Also fails if the request fails.
     pub async fn proclaim(&self, value: Bytes) -> Result<(), Error> {
         let elected = self.elected.load(Ordering::Relaxed);
         if elected == NOWHERE {
@@ -281,29 +276,28 @@ impl<'a> Election<'a> {
         }
     }
 
-    /// Steps down.
+    /// Gives up leadership, or withdraws the candidacy.
     ///
     /// # Errors
-    /// The server's.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn resign(&self) -> Result<(), Error> {
         self.elected.store(NOWHERE, Ordering::Relaxed);
         self.session.leave(&self.name).await
     }
 
-    /// The leader's key, with what it proposes.
+    /// Returns the current leader's key and value.
     ///
     /// # Errors
-    /// [`Error::NoLeader`]; the server's.
+    /// Returns [`Error::NoLeader`] if there is no leader. Also fails if the request fails.
     pub async fn leader(client: &Client, name: &str) -> Result<mvccpb::KeyValue, Error> {
         let response = client.range(recipes::oldest(&recipes::below(name.as_bytes()))).await?;
         response.kvs.into_iter().next().ok_or(Error::NoLeader)
     }
 
-    /// Waits for a leader and then for each change of leader or proposal, and hands over what `Get` of the leader's
-    /// key would answer, until `seen` answers false.
+    /// Waits for a leader, then calls `on_change` for it and for each later change of leader or value, until `on_change` returns `false`. The argument has the form of a range response for the leader's key.
     ///
     /// # Errors
-    /// The server's.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn observe(
         client: &Client,
         name: &str,
@@ -319,7 +313,7 @@ impl<'a> Election<'a> {
                     None => continue,
                 },
             };
-            // Behind the read, not behind the leader's last word: that may have been compacted since.
+            // Watch from the revision of the read, because the leader's last update may have been compacted.
             let from = header.map_or(leader.mod_revision, |h| h.revision) + 1;
             let key = leader.key.clone();
             if !seen(pb::RangeResponse { header, kvs: vec![leader], ..Default::default() }) {
@@ -332,7 +326,7 @@ impl<'a> Election<'a> {
     }
 }
 
-/// Waits for the first put below the prefix; `None`: a compaction may have hidden it.
+/// Waits for the first put under the election prefix. Returns `None` if compaction may have hidden it.
 async fn first_candidate(
     client: &Client,
     all: &pb::RangeRequest,
@@ -350,7 +344,7 @@ async fn first_candidate(
             return Ok(None);
         }
         if let Some(kv) = response.events.into_iter().next().and_then(|event| event.kv) {
-            // There may be later ones in the same answer.
+            // Use the event's revision, because the response may also contain later events.
             let header = response.header.map(|header| pb::ResponseHeader { revision: kv.mod_revision, ..header });
             return Ok(Some((header, kv)));
         }
@@ -358,7 +352,7 @@ async fn first_candidate(
     Err(Error::WatchCanceled("election: no leader".into()))
 }
 
-/// Hands over each new proposal of the leader. Answers whether to go on when it is gone.
+/// Passes each new value of the leader to `on_change` until its key is deleted. Returns whether to keep observing.
 async fn follow(
     client: &Client,
     key: Bytes,

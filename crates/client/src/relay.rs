@@ -1,5 +1,4 @@
-//! Calls of somebody else's, passed on as they are: a proxy's way to the cluster. Only the connection is chosen here; what
-//! is asked and answered is not looked at.
+//! Forwards gRPC calls to the cluster on behalf of a proxy. This module only picks the connection and does not decode requests or responses.
 
 use crate::call::Client;
 use crate::dial::Link;
@@ -13,11 +12,10 @@ use tonic::body::Body;
 use tower_service::Service as _;
 
 impl Client {
-    /// Sends a gRPC request of HTTP/2 to one endpoint and answers its response. Where the connection breaks while the answer
-    /// comes, the answer ends with the status *unavailable*.
+    /// Forwards a raw gRPC request to one endpoint and returns its response. If the connection breaks mid-response, the response ends with status `Unavailable`.
     ///
     /// # Errors
-    /// No endpoint is connected in time, or the connection broke before an answer began.
+    /// Fails if no endpoint connects in time, or the connection breaks before the response starts.
     pub async fn relay(&self, request: http::Request<Body>) -> Result<http::Response<Body>, Status> {
         let link = self.link().await?;
         let mut channel = link.channel.clone();
@@ -35,7 +33,7 @@ impl Client {
     }
 }
 
-/// An answer that is on its way.
+/// A forwarded response body that turns a broken connection into `Unavailable` trailers.
 struct Relayed {
     body: Body,
     link: Arc<Link>,

@@ -1,4 +1,4 @@
-//! What a failed attempt means: whose fault it was, and whether the server may have done what was asked.
+//! Classifies failed attempts: whether the server or the transport failed, and whether the request may have been applied.
 
 use crate::cause::Cause;
 use crate::dial::{Link, Spent};
@@ -6,20 +6,20 @@ use std::error::Error;
 use std::sync::Arc;
 use tonic::{Code, Status};
 
-/// An attempt that failed.
+/// A failed attempt of a call.
 #[derive(Debug)]
 pub struct Failed {
     pub status: Status,
-    /// `None`: there was no connection.
+    /// The connection used, or `None` if none could be established.
     pub link: Option<Arc<Link>>,
-    /// Surely no server took the request up: it may be sent again, whatever it does.
+    /// Whether it is certain that no server processed the request, which makes even a write safe to resend.
     pub unsent: bool,
-    /// The caller's time was up.
+    /// Whether the client's deadline expired.
     pub over: bool,
 }
 
 impl Failed {
-    /// No endpoint was connected.
+    /// Creates the error for an attempt that got no connection.
     pub fn unconnected(status: Status) -> Failed {
         Failed { link: None, unsent: true, over: status.code() == Code::DeadlineExceeded, status }
     }
@@ -31,8 +31,7 @@ impl From<Failed> for crate::Error {
     }
 }
 
-/// A status that was made here, not sent by the server, means that the connection broke: it is given up, and the call
-/// counts as *unavailable*, which is what grpc-go makes of it.
+/// Converts a tonic status to the one that grpc-go would return, and derives its cause. A status produced by the transport means that the connection broke, so the connection is marked as lost and the status becomes `Unavailable`.
 pub fn settle(status: Status, link: &Link, request_bytes: usize) -> (Status, Cause) {
     let refused = |status: Status| {
         let (code, message) = (status.code(), status.message().to_owned());
@@ -53,25 +52,25 @@ pub fn settle(status: Status, link: &Link, request_bytes: usize) -> (Status, Cau
     (Status::unavailable(format!("error reading from server: {}", status.message())), cause)
 }
 
-/// tonic's text for an answer beyond the limit, as grpc-go's `(28 vs. 10)`.
+/// Extracts the sizes from tonic's error for an oversized response, in grpc-go's format: `(28 vs. 10)`.
 fn too_large(message: &str) -> Option<String> {
     let rest = message.strip_prefix("Error, decoded message length too large: found ")?;
     let (size, rest) = rest.split_once(" bytes, the limit is: ")?;
     Some(format!("({size} vs. {})", rest.strip_suffix(" bytes")?))
 }
 
-/// Whether an error says that the request never left, or that the server did not take it up. What is not known is not so.
+/// Returns whether the error proves that the request was never sent or never processed. Returns `false` when in doubt.
 pub fn is_unsent(status: &Status) -> bool {
     std::iter::successors(status.source(), |&error| error.source()).any(|error| {
-        // The connection had ended before it was asked for anything.
+        // The connection closed before the request was submitted.
         error.is::<Spent>()
-            // It ended while the request still waited for its turn.
+            // The connection closed while the request was still queued.
             || error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled)
             || error.downcast_ref::<h2::Error>().is_some_and(is_refused)
     })
 }
 
-/// RFC 9113, 8.7: streams above the number in GOAWAY, and refused ones, were not processed. Others see their connection end.
+/// Returns whether the server did not process the stream, because it refused the stream or sent a GOAWAY with a lower last stream ID (RFC 9113, section 8.7). Other streams fail with a closed connection instead.
 fn is_refused(error: &h2::Error) -> bool {
     error.is_remote() && (error.is_go_away() || error.reason() == Some(h2::Reason::REFUSED_STREAM))
 }

@@ -1,5 +1,4 @@
-//! Saving a member's database (clientv3 `snapshot`): what comes is checked against the checksum at its end, and the file has
-//! its name only when all of it is on disk.
+//! Downloads a database snapshot (clientv3's `snapshot`). The data is verified against its trailing checksum, and the file gets its final name only after it is fully on disk.
 
 use crate::call::{Client, Stream};
 use crate::error::Error;
@@ -10,33 +9,33 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-/// Bytes of the checksum at the end of the stream.
+/// Size of the SHA-256 checksum at the end of the stream, in bytes.
 const SUM_BYTES: u64 = 32;
-/// All databases are a multiple of this, so a checksum shows in the size.
+/// Every database size is a multiple of this, so the total size shows whether a checksum is appended.
 const SECTOR_BYTES: u64 = 512;
 
-/// What came over the wire.
+/// Size and storage version of a downloaded database snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Saved {
-    /// Bytes, with the checksum at the end.
+    /// Size in bytes, including the trailing checksum.
     pub size: u64,
-    /// The server's storage version; empty: it is too old to tell.
+    /// The server's storage version, or empty if the server is too old to report it.
     pub version: String,
 }
 
 /// Why a snapshot was not saved.
 #[derive(Debug)]
 pub enum SaveError {
-    /// The server refused, or the connection broke.
+    /// The server returned an error, or the connection broke.
     Rpc(Error),
-    /// The file can't be written.
+    /// The snapshot file could not be written.
     Io(io::Error),
-    /// There is no checksum at the end of so many bytes.
+    /// The stream did not end with a checksum.
     NoSum {
-        /// How long the file is.
+        /// Number of bytes received.
         bytes: u64,
     },
-    /// The checksum is not that of what came before it.
+    /// The checksum does not match the received data.
     WrongSum,
 }
 
@@ -45,10 +44,10 @@ impl std::fmt::Display for SaveError {
         match self {
             SaveError::Rpc(e) => e.fmt(f),
             SaveError::Io(e) => f.write_str(&go::os_text(e)),
-            // Go's text, which scripts look for.
+            // Keep Go's text, because scripts match on it.
             SaveError::NoSum { bytes } => write!(f, "sha256 checksum not found [bytes: {bytes}]"),
             SaveError::WrongSum => {
-                f.write_str("the snapshot's sha256 checksum is wrong: it was damaged on the way; save it again")
+                f.write_str("sha256 checksum mismatch: the snapshot was corrupted in transit; save it again")
             }
         }
     }
@@ -69,21 +68,19 @@ impl From<io::Error> for SaveError {
 }
 
 impl Client {
-    /// Saves the database of the member that answers, in a file that only its owner may read. Ask one member
-    /// ([`Client::only`]): of several it is anybody's.
+    /// Saves a database snapshot to a file that only its owner can read. Select the member with `Client::with_endpoint`, because otherwise any endpoint may serve the request.
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
     /// let client = client::Client::connect(client::Config::default()).await?;
-    /// let saved = client.only("127.0.0.1:2379").save_snapshot("backup.db".as_ref()).await?;
+    /// let saved = client.with_endpoint("127.0.0.1:2379").save_snapshot("backup.db".as_ref()).await?;
     /// println!("{} bytes", saved.size);
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
-    /// The server's, those of the file system, and that what came is damaged. There is no file of that name then, unless
-    /// there was one before.
+    /// Fails on a server error, an I/O error or a bad checksum. An incomplete download never creates or replaces the file at `path`.
     pub async fn save_snapshot(&self, path: &Path) -> Result<Saved, SaveError> {
         let mut part = path.as_os_str().to_owned();
         part.push(".part");
@@ -93,7 +90,7 @@ impl Client {
             Ok(saved)
         });
         if outcome.is_err() {
-            // What is there is no snapshot, or has no name. Where it can't be removed either, the first error says more.
+            // Remove the partial file. If that fails too, the original error is the more useful one.
             let _ = std::fs::remove_file(part);
         }
         let saved = outcome?;
@@ -109,28 +106,27 @@ impl Client {
     }
 }
 
-/// The file that a snapshot is written to: nobody else may read it, since it holds all keys and password hashes.
+/// Creates a snapshot file with mode 0600, because it will hold all keys and password hashes.
 ///
 /// # Errors
-/// Those of the file system.
+/// Fails if the file cannot be created.
 pub fn create(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
-/// Makes a file's name durable.
+/// Fsyncs the parent directory of `path`, which makes the file's name durable.
 ///
 /// # Errors
-/// Those of the file system.
+/// Fails if the directory cannot be opened or synced.
 pub fn sync_directory_of(path: &Path) -> io::Result<()> {
     let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(parent)?.sync_all()
 }
 
-/// Writes what comes, and proves that it ends with the checksum of what came before it. After each piece `progress` gets how
-/// many bytes there are, and how many are still to come, as the server counts them: without the checksum.
+/// Writes a snapshot stream to `to` and verifies its trailing checksum. After each chunk, calls `progress` with the bytes received and the bytes remaining. The server's count of remaining bytes excludes the checksum.
 ///
 /// # Errors
-/// As of [`Client::save_snapshot`]; what was written is no snapshot then.
+/// Fails like [`Client::save_snapshot`]. The data written so far is then not a valid snapshot.
 pub async fn receive(
     mut stream: Stream<pb::SnapshotResponse>,
     to: &mut impl Write,
@@ -145,12 +141,12 @@ pub async fn receive(
     check.finish()
 }
 
-/// The checksum of all but the last 32 bytes seen.
+/// Hashes all but the last 32 bytes of a stream, to compare the hash with those bytes at the end.
 #[derive(Default)]
 struct Check {
     saved: Saved,
     sum: Sha256,
-    /// The last bytes, which may be the checksum.
+    /// The last 32 bytes received, which are the checksum if the stream ends here.
     tail: Vec<u8>,
 }
 
@@ -193,7 +189,7 @@ mod tests {
     fn a_snapshot_is_whole_or_refused() {
         let pages = vec![7; 1024];
         let sum = Sha256::digest(&pages);
-        // The checksum may come in any number of pieces.
+        // The checksum may be split across chunks.
         assert_eq!(checked(&[&pages, &sum]).unwrap().size, 1056);
         assert_eq!(checked(&[&pages[..1], &pages[1..], &sum[..5], &sum[5..]]).unwrap().size, 1056);
         assert!(matches!(checked(&[&pages]), Err(SaveError::NoSum { bytes: 1024 })));

@@ -1,5 +1,4 @@
-//! Whom a client's calls speak for, and when it has to log in again: its token may have ended, or gone with the member that
-//! knew it, or nobody needed one when the client was set up (clientv3 `shouldRefreshToken`).
+//! A client's credentials and auth token, and the rules for refreshing the token (clientv3's `shouldRefreshToken`). A refresh is needed when the token expires, when the member that stored it is gone, or when auth is enabled after the client was created.
 
 use crate::cause::Cause;
 use crate::error::{Error, rpc_text};
@@ -8,25 +7,25 @@ use std::sync::{PoisonError, RwLock};
 use tokio::sync::Mutex;
 use tonic::Code;
 
-/// What a server says to who should log in again.
+/// Server errors after which the client should log in again.
 const STALE: [api::Error; 3] = [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
 
 impl Cause {
-    /// Whether a client with a name and a password logs in after this, and asks again.
+    /// Returns whether a client with a user name and password would log in again and retry after this failure.
     pub fn is_stale_login(&self) -> bool {
         let Cause::Refusal { code, message, .. } = self else { return false };
         STALE.iter().any(|row| row.code() as i32 == *code as i32 && row.message() == message)
     }
 }
 
-/// Shared by the clones of a client.
+/// Credentials and the current auth token, shared by the clones of a client.
 #[derive(Debug, Default)]
 pub struct Speaker {
-    /// Name and password; without, nobody logs in.
+    /// User name and password. If `None`, the client never logs in.
     pub user: Option<(String, String)>,
     token: RwLock<Option<String>>,
     logins: AtomicU64,
-    /// One login at a time: passwords cost the server dear, and who waited finds the new token.
+    /// Serializes logins, because password checks are expensive for the server. Tasks that waited reuse the new token.
     pub turn: Mutex<()>,
 }
 
@@ -39,7 +38,7 @@ impl Speaker {
         self.token.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// How often a token was fetched. Who is refused logs in unless somebody did since he asked.
+    /// Returns the number of tokens fetched so far. A rejected call logs in only if this has not changed since the call was sent.
     pub fn logins(&self) -> u64 {
         self.logins.load(Ordering::Acquire)
     }
@@ -49,12 +48,12 @@ impl Speaker {
         self.logins.fetch_add(1, Ordering::Release);
     }
 
-    /// Whether a call that was refused so may end well after another login.
+    /// Returns whether a call that failed with `rejection` may succeed with a new token.
     pub fn may_mend(&self, refused: &Error) -> bool {
         self.user.is_some() && STALE.iter().any(|row| refused.is(row))
     }
 
-    /// The same for a watch, which is refused in an answer.
+    /// Like `should_refresh`, for a watch, whose rejection arrives as the cancel reason of a response.
     pub fn may_mend_watch(&self, reason: &str) -> bool {
         let told = |row: &api::Error| rpc_text(Code::from_i32(row.code() as i32), row.message());
         self.user.is_some() && !reason.is_empty() && STALE.iter().any(|row| told(row) == reason)

@@ -1,16 +1,15 @@
-//! Software transactional memory (clientv3 `concurrency/stm.go`): reads and writes in whatever order the program wants, done
-//! as one transaction of the store, and done anew when somebody changed what was read.
+//! Software transactional memory (clientv3's `concurrency/stm.go`). A closure reads and writes keys in any order. Its writes are committed as one etcd transaction, and the closure runs again if a key that it read has changed.
 //!
 //! ```text
 //! apply(stm) ──► get ──► store, at the revision of the first read        (read set)
-//!            └─► put, delete ──► kept here                               (write set)
-//!      then ──► If(nobody changed what was read) Then(writes) Else(read all of it anew) ──► done, or apply(stm) again
+//!            └─► put, delete ──► buffered locally                        (write set)
+//!       then ──► If(read set unchanged) Then(writes) Else(reload read set) ──► done, or apply(stm) again
 //! ```
 //!
 //! Invariants:
-//! * Nothing is written before the whole program ran, and all of it is written at one revision.
-//! * A program that fails has written nothing.
-//! * The commit is sent once: whether it was done is not known when its answer got lost, and the error says so.
+//! * Nothing is written until the closure returns, and all writes get the same revision.
+//! * A closure that fails writes nothing.
+//! * The commit is sent only once. If its response is lost, the outcome is unknown and an error is returned.
 
 use crate::call::Client;
 use crate::error::Error;
@@ -25,40 +24,39 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tonic::Code;
 
-/// Keys that are read in one request: what a server takes in one transaction unless told otherwise (`--max-txn-ops`).
+/// Maximum number of keys read per request, equal to the server's default `--max-txn-ops`.
 const FETCHED_MAX: usize = 128;
 
-/// What other transactions may do to what one reads (clientv3 `concurrency.Isolation`).
+/// Isolation level of an STM transaction (clientv3's `concurrency.Isolation`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Isolation {
-    /// All reads are of one revision, and nothing that was read or is written changed between it and the commit.
+    /// All reads see one revision. The commit requires that no key read or written has changed since that revision.
     #[default]
     SerializableSnapshot,
-    /// All reads are of one revision, and nothing that was read changed between it and the commit.
+    /// All reads see one revision. The commit requires that no key read has changed since that revision.
     Serializable,
-    /// A key that is read twice has the same value, and nothing that was read changed before the commit. Two keys may be
-    /// of different revisions.
+    /// Repeated reads of a key return the same value, and the commit requires that no key read has changed. Different keys may be read at different revisions.
     RepeatableReads,
-    /// What is read was written by a finished transaction, and may have changed since.
+    /// Reads return committed values, which may change before the commit.
     ReadCommitted,
 }
 
-/// A transaction that was done.
+/// The result of a committed STM transaction.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Committed<T> {
-    /// What the program answered.
+    /// Return value of the closure.
     pub value: T,
-    /// The revision at which its writes can be seen; of one without writes, at which it was checked.
+    /// Revision of the transaction's writes. For a read-only transaction, the revision at which it was validated.
     pub revision: i64,
-    /// How often the program ran, at least once.
+    /// Number of times the closure ran, at least 1.
     pub runs: usize,
 }
 
-/// What was read of a key.
+/// An entry of the read set.
 #[derive(Clone, Debug)]
 struct Read {
     kv: Option<KeyValue>,
-    /// The store's revision when it was read.
+    /// Store revision at which the key was read.
     at: i64,
 }
 
@@ -74,7 +72,7 @@ enum Write {
     Delete,
 }
 
-/// One run of a program: its view of the store and what it wants to write. Clones are the same run.
+/// One attempt of an STM transaction, with its read set and buffered writes. Clones refer to the same attempt.
 #[derive(Clone, Debug)]
 pub struct Stm {
     client: Client,
@@ -86,24 +84,23 @@ pub struct Stm {
 struct Run {
     reads: Reads,
     writes: BTreeMap<Bytes, Write>,
-    /// What a commit that failed brought: the values of one revision.
+    /// Values prefetched by the previous, failed commit, all at one revision.
     fetched: Reads,
-    /// The revision all reads are of.
+    /// Revision at which all reads are made, set by the first read.
     pinned: Option<i64>,
-    /// The revision that the reads are of was compacted meanwhile: what follows can't be read.
+    /// Whether the pinned revision was compacted, which makes further reads impossible.
     lost: bool,
-    /// That happened to the run before: whoever answered it from what he keeps, as a leasing proxy does, is not to do so again.
+    /// Set if the previous attempt's revision was compacted. The first read then bypasses caches such as a leasing proxy, which could return the same old revision again.
     is_wary: bool,
 }
 
 impl Client {
-    /// Runs a program as one transaction ([`Isolation::SerializableSnapshot`]), again and again until nobody interferes, or
-    /// the deadline of this client passed. What it does besides is done as often as it runs.
+    /// Runs `apply` as one transaction with [`Isolation::SerializableSnapshot`], retrying on conflict until the client's deadline expires. Side effects of `apply` are repeated on every retry.
     ///
     /// ```no_run
     /// # async fn example() -> Result<(), client::Error> {
     /// let client = client::Client::connect(client::Config::default()).await?;
-    /// // Moves ten from one account to the other; nobody sees one without the other.
+    /// // Atomically move 10 from one account to the other.
     /// let number = |value: Option<bytes::Bytes>| -> i64 {
     ///     value.and_then(|v| std::str::from_utf8(&v).ok()?.parse().ok()).unwrap_or(0)
     /// };
@@ -121,8 +118,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The program's own, and then nothing was written; the server's; that the deadline passed. When the connection broke
-    /// during the commit (*unavailable*), it may have been done.
+    /// Returns the closure's error, in which case nothing was written. Also fails if the server returns an error or the deadline expires. If the connection broke during the commit (`Unavailable`), the transaction may have been applied.
     pub async fn transact<T, E: From<Error>, Done: Future<Output = Result<T, E>>>(
         &self,
         program: impl FnMut(Stm) -> Done,
@@ -130,10 +126,10 @@ impl Client {
         self.transact_with(Isolation::default(), program).await
     }
 
-    /// As [`Client::transact`], with another isolation.
+    /// Like [`Client::transact`], with the given isolation level.
     ///
     /// # Errors
-    /// As there.
+    /// Fails in the same cases as `Client::transact`.
     pub async fn transact_with<T, E: From<Error>, Done: Future<Output = Result<T, E>>>(
         &self,
         isolation: Isolation,
@@ -143,7 +139,7 @@ impl Client {
         for runs in 1.. {
             let stm = Stm { client: self.clone(), isolation, run: Arc::new(Mutex::new(run)) };
             let outcome = program(stm.clone()).await;
-            // What the program made of a view that is gone is worth nothing, be it an error.
+            // The pinned revision was compacted, so discard the result, even an error, and retry.
             if stm.run.lock().lost {
                 run = Run { is_wary: true, ..Run::default() };
                 continue;
@@ -158,19 +154,19 @@ impl Client {
     }
 }
 
-/// How a commit ended.
+/// Outcome of an STM commit.
 enum Ended {
-    /// At this revision.
+    /// The transaction committed at this revision.
     Done(i64),
-    /// Somebody interfered: the program has to run again, with what is there now.
+    /// A concurrent write conflicted. Holds the current values for the retry.
     Conflict(Reads),
 }
 
 impl Stm {
-    /// The value of a key, as this transaction has it; `None`: there is none.
+    /// Returns the value of a key, including this transaction's own writes, or `None` if it does not exist.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed. The program passes it on.
+    /// Fails if the server returns an error or the deadline expires. The closure should propagate the error.
     pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>, Error> {
         let key = key.into();
         match self.run.lock().writes.get(&key) {
@@ -181,19 +177,18 @@ impl Stm {
         Ok(self.read(key).await?.kv.map(|kv| kv.value))
     }
 
-    /// The revision of a key's last change in the store, which does not know of the writes of this transaction; 0: there is
-    /// none.
+    /// Returns the mod revision of a key, ignoring this transaction's own writes, or 0 if it does not exist.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed. The program passes it on.
+    /// Fails if the server returns an error or the deadline expires. The closure should propagate the error.
     pub async fn revision(&self, key: impl Into<Bytes>) -> Result<i64, Error> {
         Ok(self.read(key.into()).await?.revision())
     }
 
-    /// Reads many keys at once, so that [`Stm::get`] of each is free.
+    /// Prefetches keys in batches, so that [`Stm::get`] needs no request for them.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed. The program passes it on.
+    /// Fails if the server returns an error or the deadline expires. The closure should propagate the error.
     pub async fn fetch<K: Into<Bytes>>(&self, keys: impl IntoIterator<Item = K>) -> Result<(), Error> {
         let missing = self.missing(keys.into_iter().map(Into::into));
         for keys in missing.chunks(FETCHED_MAX) {
@@ -202,10 +197,10 @@ impl Stm {
         Ok(())
     }
 
-    /// Reads keys; false: another read, at another revision, was the first one, and they have to be read again.
+    /// Adds `keys` to the read set. Returns `false` if a concurrent read pinned a different revision first, so the keys must be read again.
     async fn look_at(&self, keys: &[Bytes]) -> Result<bool, Error> {
         let reads = match self.ask(keys).await {
-            // Only a view of one revision can be lost.
+            // Compaction only affects an attempt with a pinned revision.
             Err(e) if e.is(&api::Error::Compacted) && self.pinned().is_some() => {
                 self.run.lock().lost = true;
                 return Err(e);
@@ -222,7 +217,7 @@ impl Stm {
         Ok(true)
     }
 
-    /// Takes over what a commit brought, and answers which keys have not been read.
+    /// Moves the prefetched values of `keys` into the read set and returns the keys that still need to be read.
     fn missing(&self, keys: impl Iterator<Item = Bytes>) -> Vec<Bytes> {
         let mut run = self.run.lock();
         let mut missing = Vec::new();
@@ -241,18 +236,17 @@ impl Stm {
         self.run.lock().pinned
     }
 
-    /// Writes a key at the end.
+    /// Buffers a put until the commit.
     pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) {
         self.put_request(pb::PutRequest { key: key.into(), value: value.into(), ..Default::default() });
     }
 
-    /// Writes a key at the end, with a lease or whatever else a request can say. Of a request that keeps the value there is
-    /// (`ignore_value`) [`Stm::get`] tells an empty one.
+    /// Buffers a put with options, such as a lease. If the request sets `ignore_value`, [`Stm::get`] returns an empty value for the key.
     pub fn put_request(&self, request: pb::PutRequest) {
         self.run.lock().writes.insert(request.key.clone(), Write::Put(request));
     }
 
-    /// Deletes a key at the end.
+    /// Buffers a delete until the commit.
     pub fn delete(&self, key: impl Into<Bytes>) {
         self.run.lock().writes.insert(key.into(), Write::Delete);
     }
@@ -263,15 +257,15 @@ impl Stm {
 
     async fn read(&self, key: Bytes) -> Result<Read, Error> {
         self.fetch([key.clone()]).await?;
-        Ok(self.run.lock().reads.get(&key).cloned().expect("fetch has read it"))
+        Ok(self.run.lock().reads.get(&key).cloned().expect("fetch added the key to the read set"))
     }
 
-    /// Reads keys in one request, at the revision of the transaction where it has one.
+    /// Reads keys in one request, at the pinned revision if there is one.
     async fn ask(&self, keys: &[Bytes]) -> Result<Vec<Read>, Error> {
-        // The first read asks the quorum; what follows asks for that very revision, which any member can tell.
+        // The read that pins the revision is linearizable. Later reads name that revision, so any member can serve them.
         let serializable = self.pinned().is_some() || !self.is_of_one_revision();
         match self.ask_as(keys, serializable).await {
-            // The member that answers is behind: one that has caught up with the quorum is not.
+            // The member lags behind the pinned revision. A linearizable read waits until it has caught up.
             Err(e) if serializable && e.is(&api::Error::FutureRev) => self.ask_as(keys, false).await,
             reads => reads,
         }
@@ -279,7 +273,7 @@ impl Stm {
 
     async fn ask_as(&self, keys: &[Bytes], serializable: bool) -> Result<Vec<Read>, Error> {
         let revision = self.pinned().unwrap_or(0);
-        // The same one key, as a range: only the cluster answers those.
+        // Request the key as a one-key range, because leasing caches do not serve ranges.
         let is_range = revision == 0 && self.run.lock().is_wary;
         let end = |key: &Bytes| if is_range { [key, &b"\0"[..]].concat().into() } else { Bytes::new() };
         let get = |key: &Bytes| pb::RangeRequest {
@@ -304,21 +298,21 @@ impl Stm {
         let reads: Vec<Read> = reads_of(ranges, at).collect();
         match reads.len() == keys.len() {
             true => Ok(reads),
-            false => Err(Error::Rpc { code: Code::Internal, message: "the server answered other reads".into() }),
+            false => Err(Error::Rpc { code: Code::Internal, message: "response count does not match the request".into() }),
         }
     }
 
     async fn commit(&self) -> Result<Ended, Error> {
-        // What the program left running has no part in it.
+        // Take the state, so that tasks that the closure left running cannot affect the commit.
         let Run { reads, writes, .. } = std::mem::take(&mut *self.run.lock());
         let compare = conflicts(self.isolation, &reads, &writes);
-        // A program that has nothing to write and nothing to check is done.
+        // With nothing to write or validate, no request is needed.
         if compare.is_empty() && writes.is_empty() {
             return Ok(Ended::Done(first_read(&reads).unwrap_or(0)));
         }
         let keys: Vec<Bytes> = reads.into_keys().collect();
         let get = |key: &Bytes| op(Op::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() }));
-        // Without a comparison it can't fail, and the server would only count the reads.
+        // Without comparisons the failure branch never runs, but its reads would count against the server's operation limit.
         let failure = if compare.is_empty() { Vec::new() } else { keys.iter().map(get).collect() };
         let success = writes.into_iter().map(write).collect();
         let done = self.client.txn(pb::TxnRequest { compare, success, failure }).await?;
@@ -326,7 +320,7 @@ impl Stm {
         if done.succeeded {
             return Ok(Ended::Done(revision));
         }
-        // Of a transaction whose reads may differ in age nothing is taken over: it shall see what is there when it asks.
+        // Without a pinned revision, the retry should read current values instead of prefetched ones.
         if !self.is_of_one_revision() {
             return Ok(Ended::Conflict(BTreeMap::new()));
         }
@@ -335,7 +329,7 @@ impl Stm {
 }
 
 impl Run {
-    /// Whether a read is of the revision that all others are of.
+    /// Returns whether `read` was made at the pinned revision, or no revision is pinned.
     fn fits(&self, read: &Read, is_of_one_revision: bool) -> bool {
         !is_of_one_revision || self.pinned.is_none_or(|pinned| pinned == read.at)
     }
@@ -354,7 +348,7 @@ fn first_read(reads: &Reads) -> Option<i64> {
     reads.values().map(|read| read.at).min()
 }
 
-/// What must be true of the store for the writes to be done.
+/// Returns the comparisons that must hold for the commit to succeed.
 fn conflicts(isolation: Isolation, reads: &Reads, writes: &BTreeMap<Bytes, Write>) -> Vec<pb::Compare> {
     let unchanged = |(key, read): (&Bytes, &Read)| modified_is(key, read.revision());
     let mut all: Vec<pb::Compare> = match isolation {
@@ -362,7 +356,7 @@ fn conflicts(isolation: Isolation, reads: &Reads, writes: &BTreeMap<Bytes, Write
         _ => reads.iter().map(unchanged).collect(),
     };
     if let (Isolation::SerializableSnapshot, Some(first)) = (isolation, first_read(reads)) {
-        // What was read is compared already.
+        // Keys in the read set already have a comparison.
         let unread = writes.keys().filter(|key| !reads.contains_key(*key));
         all.extend(unread.map(|key| modified_before(key, first + 1)));
     }

@@ -1,7 +1,6 @@
-//! A watch that survives its connection: a new stream begins behind the last revision that was delivered.
+//! A watch that survives reconnects by resuming after the last delivered revision.
 //!
-//! Answers that come in fragments are put together before anybody sees them (as clientv3 does), so that what was delivered always
-//! ends with a whole revision: a break between two fragments costs nothing.
+//! As in clientv3, fragmented responses are reassembled before delivery. Deliveries therefore always end at a revision boundary, and a disconnect between fragments loses no events.
 
 use crate::call::{Client, Method, Stream};
 use crate::error::Error;
@@ -14,20 +13,20 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
 const METHOD: Method = Method { path: "/etcdserverpb.Watch/Watch", repeatable: true };
-/// Wait before a broken stream is opened anew.
+/// Delay before reopening a broken stream.
 const RECONNECT_WAIT: Duration = Duration::from_millis(100);
-/// Requests under way: creation and a progress request or two.
+/// Capacity of the request channel, enough for the create request and a few progress requests.
 const REQUESTS_MAX: usize = 4;
 
-/// One watcher on a stream of its own.
+/// A single watcher on its own gRPC stream.
 #[derive(Debug)]
 pub struct Watch {
     client: Client,
     request: pb::WatchCreateRequest,
     open: Option<(mpsc::Sender<pb::WatchRequest>, Stream<pb::WatchResponse>)>,
-    /// An answer whose end is still to come over the same stream.
+    /// Fragments received so far of an incomplete response on the current stream.
     begun: Option<pb::WatchResponse>,
-    /// Of the client when the stream was opened.
+    /// The client's login count when the stream was opened.
     logins: u64,
     over: bool,
 }
@@ -41,10 +40,10 @@ impl Client {
 }
 
 impl Watch {
-    /// The next answer: creation, events, progress, or the end (`canceled`), after which there is `None`.
+    /// Returns the next response: creation, events, progress or cancellation. Returns `None` after a `canceled` response.
     ///
     /// # Errors
-    /// What the server refuses the stream with, other than that it can't be reached.
+    /// Fails if the server rejects the stream. Connection failures are retried.
     pub async fn next(&mut self) -> Result<Option<pb::WatchResponse>, Error> {
         while !self.over {
             match self.receive().await {
@@ -54,7 +53,7 @@ impl Watch {
                         return Ok(Some(whole));
                     }
                 }
-                // The server ended the stream without a word: another one goes on.
+                // The stream ended without an error. Resume on a new one.
                 Ok(None) => self.reopen_soon().await,
                 Err(e) if may_pass(&e) || self.client.can_avoid_learner(&e) => self.reopen_soon().await,
                 Err(e) => return Err(e),
@@ -68,7 +67,7 @@ impl Watch {
         tokio::time::sleep(RECONNECT_WAIT).await;
     }
 
-    /// The next message; `None`: another stream is needed. Who is refused for his token has another one then.
+    /// Returns the next message, or `None` if a new stream is needed. Refreshes the token if the server rejected it.
     async fn receive(&mut self) -> Result<Option<pb::WatchResponse>, Error> {
         let received = self.ask().await;
         let speaker = &self.client.speaker;
@@ -94,7 +93,7 @@ impl Watch {
         }
     }
 
-    /// The answer, with the fragments that came before it; `None`: there are more to come.
+    /// Merges `response` with the preceding fragments. Returns `None` if more fragments follow.
     fn joined(&mut self, mut response: pb::WatchResponse) -> Option<pb::WatchResponse> {
         if let Some(mut begun) = self.begun.take().filter(|_| !response.canceled) {
             begun.events.append(&mut response.events);
@@ -107,11 +106,11 @@ impl Watch {
         Some(response)
     }
 
-    /// Asks the server to say how far the watch is.
+    /// Requests a progress notification with the watch's current revision.
     pub async fn request_progress(&mut self) {
         if let Some((sender, _)) = &self.open {
             let union = RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-            // A stream that just broke says so on its other side.
+            // Ignore send errors, because the receiving side reports a broken stream.
             drop(sender.send(pb::WatchRequest { request_union: Some(union) }).await);
         }
     }
@@ -119,7 +118,7 @@ impl Watch {
     async fn connect(&mut self) -> Result<(), Error> {
         let (sender, receiver) = mpsc::channel(REQUESTS_MAX);
         let union = RequestUnion::CreateRequest(self.request.clone());
-        // The channel is empty: there is room.
+        // Cannot fail, because the channel is empty.
         drop(sender.try_send(pb::WatchRequest { request_union: Some(union) }));
         self.begun = None;
         self.logins = self.client.speaker.logins();
@@ -128,7 +127,7 @@ impl Watch {
         Ok(())
     }
 
-    /// Remembers where to go on.
+    /// Advances the revision from which the watch resumes after a reconnect.
     fn note(&mut self, response: &pb::WatchResponse) {
         self.over = response.canceled;
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
@@ -140,7 +139,7 @@ impl Watch {
     }
 }
 
-/// Whether a failure goes away with another stream.
+/// Returns whether a new stream may succeed after this error.
 fn may_pass(e: &Error) -> bool {
     matches!(e.code(), Some(Code::Unavailable | Code::Internal)) && !e.is(&api::Error::NoLeader)
 }

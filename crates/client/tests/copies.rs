@@ -1,4 +1,4 @@
-//! What is copied elsewhere: keys and their changes, and whole databases, from a server that goes on.
+//! Tests mirroring and database snapshot downloads against a running server.
 
 use client::pb::etcdserverpb as pb;
 use client::pb::mvccpb::event::EventType;
@@ -12,7 +12,7 @@ use std::os::unix::fs::PermissionsExt as _;
 async fn serve(folder: &TempDir) -> (Server, Client) {
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
-    let client = Client::connect(config).await.expect("the server is there");
+    let client = Client::connect(config).await.expect("connect to server");
     (server, client)
 }
 
@@ -23,7 +23,7 @@ async fn put(client: &Client, key: String, value: String) -> i64 {
 
 type Copy = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Copies all pages; `between` happens behind the first one. Then follows up to a revision.
+/// Copies all pages, running `between` after the first. Then applies changes up to the revision that `between` returned.
 async fn copied(mut mirror: Mirror, between: impl AsyncFnOnce() -> i64) -> Copy {
     let mut copy = Copy::new();
     let mut between = Some(between);
@@ -37,7 +37,7 @@ async fn copied(mut mirror: Mirror, between: impl AsyncFnOnce() -> i64) -> Copy 
     let mut changes = mirror.changes();
     let mut at = mirror.revision();
     while at < last {
-        let response = changes.next().await.expect("a watch").expect("more to come");
+        let response = changes.next().await.expect("a watch").expect("watch is open");
         for event in response.events {
             let is_put = event.r#type() == EventType::Put;
             let kv = event.kv.expect("an event has a key");
@@ -68,7 +68,7 @@ async fn a_mirror_misses_nothing_that_changes_while_it_is_copied() {
     put(&client, "other".into(), "not copied".into()).await;
     let writer = client.clone();
     let copy = copied(client.mirror("m/"), async move || {
-        // Behind and before where the copy is.
+        // Write both keys that have been copied and keys that have not.
         for key in ["m/000", "m/200", "m/349", "m/zzz"] {
             put(&writer, key.into(), "new".into()).await;
         }
@@ -84,10 +84,10 @@ async fn a_mirror_misses_nothing_that_changes_while_it_is_copied() {
     let from = put(&client, "m/before".into(), "not copied".into()).await;
     let last = put(&client, "m/behind".into(), "copied".into()).await;
     let copy = copied(client.mirror_from("m/", from), async || unreachable!("there are no pages")).await;
-    assert!(copy.is_empty(), "nothing was waited for");
+    assert!(copy.is_empty(), "mirror_from must not copy existing keys");
     let mut changes = client.mirror_from("m/", from).changes();
     let events = loop {
-        let response = changes.next().await.expect("a watch").expect("more to come");
+        let response = changes.next().await.expect("a watch").expect("watch is open");
         if !response.events.is_empty() {
             break response.events;
         }
@@ -117,6 +117,6 @@ async fn a_snapshot_is_saved_whole_or_not_at_all() {
     let patient = member.with_timeout(std::time::Duration::from_millis(300));
     let gone = patient.save_snapshot(&folder.join("backup.db")).await;
     assert!(matches!(gone, Err(SaveError::Rpc(_))), "{gone:?}");
-    assert_eq!(size("backup.db"), Some(saved.size), "the older one is still there");
+    assert_eq!(size("backup.db"), Some(saved.size), "a failed save must keep the old file");
     assert_eq!(size("backup.db.part"), None);
 }

@@ -1,4 +1,4 @@
-//! Leases, watches and logins whose server falls silent, stops or forgets.
+//! Tests leases, watches and logins against a server that stalls, restarts or loses its tokens.
 
 mod fake;
 
@@ -12,7 +12,7 @@ use oxetcd_tests::temp::TempDir;
 use prost::Message as _;
 use std::time::{Duration, Instant};
 
-/// A holder who is cut off is told by nobody that his lease is over.
+/// A partitioned lease holder gets no notification, so it must detect expiry locally.
 #[tokio::test]
 async fn who_hears_nothing_knows_when_his_lease_is_over() {
     let fake = Fake::start(|(path, _), _| match path.as_str() {
@@ -24,12 +24,12 @@ async fn who_hears_nothing_knows_when_his_lease_is_over() {
     let fake = fake.await;
     let begun = Instant::now();
     let session = Session::new(&fake.client().await, 3).await.expect("a session");
-    tokio::time::timeout(Duration::from_secs(20), session.until_expired()).await.expect("it is over by itself");
+    tokio::time::timeout(Duration::from_secs(20), session.until_expired()).await.expect("session expires locally");
     assert!(begun.elapsed() >= Duration::from_millis(2900), "{:?}", begun.elapsed());
-    assert!(fake.count("LeaseKeepAlive") > 1, "another stream is tried");
+    assert!(fake.count("LeaseKeepAlive") > 1, "keep-alive must retry on a new stream");
 }
 
-/// A stream may lead to a member that has just joined: others renew the lease.
+/// A keep-alive stream may reach a learner. The client must then retry, because other members can renew the lease.
 #[tokio::test]
 async fn a_learner_ends_no_session() {
     let fake = Fake::start(|(path, _), before| match (path.as_str(), before % 2) {
@@ -41,22 +41,22 @@ async fn a_learner_ends_no_session() {
     });
     let fake = fake.await;
     let session = Session::new(&fake.client().await, 3).await.expect("a session");
-    tokio::time::timeout(Duration::from_secs(5), session.until_expired()).await.expect_err("it lives");
+    tokio::time::timeout(Duration::from_secs(5), session.until_expired()).await.expect_err("session stays alive");
     assert!(fake.count("LeaseKeepAlive") > 3, "{}", fake.count("LeaseKeepAlive"));
 }
 
-/// A client's time is that of what its streams bring, too.
+/// The client's deadline also applies to receiving stream messages.
 #[tokio::test]
 async fn a_stream_that_falls_silent_ends_with_the_clients_time() {
     let fake = Fake::start(|_, _| Act::Begin(vec![pb::SnapshotResponse::default().encode_to_vec().into()])).await;
     let client = fake.client().await.with_timeout(Duration::from_secs(1));
-    let mut stream = client.snapshot().await.expect("it begins");
+    let mut stream = client.snapshot().await.expect("open snapshot stream");
     assert_eq!(stream.next().await, Ok(Some(pb::SnapshotResponse::default())));
-    let silence = tokio::time::timeout(Duration::from_secs(20), stream.next()).await.expect("it ends");
+    let silence = tokio::time::timeout(Duration::from_secs(20), stream.next()).await.expect("stream times out");
     assert_eq!(silence, Err(Error::DeadlineExceeded));
 }
 
-/// One revision's events come in pieces, and the stream ends between two of them.
+/// The events of one revision arrive in fragments, and the stream breaks between two of them.
 #[tokio::test]
 async fn a_watch_that_breaks_amid_a_revision_misses_nothing() {
     let event = |key: &'static str| Event {
@@ -75,7 +75,7 @@ async fn a_watch_that_breaks_amid_a_revision_misses_nothing() {
     let fake = fake.await;
     let request = pb::WatchCreateRequest { start_revision: 3, fragment: true, ..Default::default() };
     let mut watch = fake.client().await.watch(request);
-    let response = watch.next().await.expect("an answer").expect("events");
+    let response = watch.next().await.expect("watch response").expect("events");
     let keys: Vec<_> = response.events.into_iter().filter_map(|event| event.kv).map(|kv| kv.key).collect();
     assert_eq!(keys, ["a", "b"]);
     let starts = fake.calls().into_iter().map(|(_, message)| {
@@ -87,26 +87,26 @@ async fn a_watch_that_breaks_amid_a_revision_misses_nothing() {
     assert_eq!(starts.collect::<Vec<_>>(), [3, 3]);
 }
 
-/// Tokens live in a member's memory, and nobody had one before users were asked for.
+/// The client needs a new token when auth is enabled, and again after a restart, because members keep tokens in memory.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_has_a_password_logs_in_again_when_it_is_needed() {
     let folder = TempDir::new("client-logins");
     let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
     let server = launch.start();
     let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
-    let anybody = Client::connect(config.clone()).await.expect("the server is there");
+    let anybody = Client::connect(config.clone()).await.expect("connect to server");
     let user = Some(("root".to_owned(), "secret".to_owned()));
-    let client = Client::connect(Config { user, ..config }).await.expect("nobody is asked for a password yet");
+    let client = Client::connect(Config { user, ..config }).await.expect("connect while auth is disabled");
     let add = pb::AuthUserAddRequest { name: "root".into(), password: "secret".into(), ..Default::default() };
     anybody.user_add(add).await.expect("a user");
     let grant = pb::AuthUserGrantRoleRequest { user: "root".into(), role: "root".into() };
     anybody.user_grant_role(grant).await.expect("a role");
-    anybody.auth_enable(pb::AuthEnableRequest {}).await.expect("users are asked for");
+    anybody.auth_enable(pb::AuthEnableRequest {}).await.expect("enable auth");
 
     let put = |key: &'static str| client.put(pb::PutRequest { key: key.into(), ..Default::default() });
-    put("a").await.expect("it logs in");
+    put("a").await.expect("put succeeds after automatic login");
     let mut watch = client.watch(pb::WatchCreateRequest { key: "b".into(), ..Default::default() });
-    assert!(watch.next().await.expect("an answer").is_some_and(|response| response.created && !response.canceled));
+    assert!(watch.next().await.expect("watch response").is_some_and(|response| response.created && !response.canceled));
     let session = Session::new(&client, 9).await.expect("a session");
     let mut renewals = client.keep_alive(session.lease());
     assert!(renewals.next().await.expect("a renewal").is_some());
@@ -124,7 +124,7 @@ async fn who_has_a_password_logs_in_again_when_it_is_needed() {
     };
     // The watch is the first to need another token.
     let (key, ()) = tokio::join!(seen, async {
-        renewals.next().await.expect("another renewal").expect("the lease lives");
+        renewals.next().await.expect("another renewal").expect("lease is alive");
         put("b").await.expect("a put");
     });
     assert_eq!(key, "b");

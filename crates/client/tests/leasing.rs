@@ -1,6 +1,6 @@
-//! Reads that ask nobody: what leasing clients may keep, and what they must not.
+//! Tests what leasing clients may and may not cache.
 //!
-//! A server that stands still (SIGSTOP) answers nobody: what is answered then was kept.
+//! The tests pause the server with SIGSTOP. A read that completes during the pause was served from the cache.
 
 use bytes::Bytes;
 use client::pb::etcdserverpb as pb;
@@ -15,9 +15,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 const PREFIX: &str = "leases/";
-/// Longer than any test.
+/// Lease TTL in seconds, longer than any test runs.
 const TTL: i64 = 600;
-/// For what shall not be answered.
+/// Timeout for requests that are expected to get no response.
 const SHORTLY: Duration = Duration::from_millis(300);
 
 struct Stage {
@@ -43,7 +43,7 @@ impl Stage {
         Leasing::join(&client, PREFIX, TTL, Limits::default()).await.expect("a session")
     }
 
-    /// What is read while nobody answers; `None`: it was not kept.
+    /// Reads a key while the server is paused. Returns `None` if the key is not cached.
     async fn kept(&self, leasing: &Leasing, key: &str) -> Option<Option<Bytes>> {
         self.server.pause();
         let outcome = tokio::time::timeout(SHORTLY, read(leasing, key)).await.ok();
@@ -51,7 +51,7 @@ impl Stage {
         outcome
     }
 
-    /// The keys below the prefix.
+    /// Returns the leasing keys that exist on the server.
     async fn leased(&self) -> Vec<Bytes> {
         let range_end = client::prefix_end(PREFIX.as_bytes());
         let request = pb::RangeRequest { key: PREFIX.into(), range_end, ..Default::default() };
@@ -77,28 +77,28 @@ async fn what_is_owned_is_read_without_asking_and_given_to_who_writes() {
     let stage = Stage::new("leasing-one").await;
     let (one, other) = (stage.leasing().await, stage.leasing().await);
     write(&one, "a", "1").await;
-    assert_eq!(stage.kept(&one, "a").await, None, "a write owns nothing");
+    assert_eq!(stage.kept(&one, "a").await, None, "a write must not acquire the key");
     assert_eq!(read(&one, "a").await.unwrap(), "1");
     assert_eq!(stage.leased().await, ["leases/a"]);
     assert_eq!(stage.kept(&one, "a").await.flatten().unwrap(), "1");
-    // The other one reads what is owned elsewhere at the server.
+    // A key owned by another client is read from the server.
     assert_eq!(read(&other, "a").await.unwrap(), "1");
     assert_eq!(stage.kept(&other, "a").await, None);
-    // The owner's own write is known at once, with all its revisions.
+    // The owner's own write updates its cache, including the revisions.
     write(&one, "a", "2").await;
     assert_eq!(stage.kept(&one, "a").await.flatten().unwrap(), "2");
     let kept = one.range(get("a")).await.unwrap().kvs;
     assert_eq!(kept, stage.client.range(get("a")).await.unwrap().kvs);
-    // Somebody else's takes the key away.
+    // Another client's write revokes the ownership.
     write(&other, "a", "3").await;
     assert_eq!(stage.leased().await, Vec::<Bytes>::new());
     assert_eq!(read(&one, "a").await.unwrap(), "3");
-    // That a key is not there is known, too.
+    // The absence of a key is cached too.
     assert_eq!(read(&one, "none").await, None);
     assert_eq!(stage.kept(&one, "none").await, Some(None));
     write(&other, "none", "now").await;
     assert_eq!(read(&one, "none").await.unwrap(), "now");
-    one.close().await.expect("its lease");
+    one.close().await.expect("revoke session lease");
 }
 
 #[tokio::test]
@@ -129,12 +129,12 @@ async fn deletions_and_transactions_are_known() {
     let done = one.txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
     assert_eq!((done.succeeded, done.responses.len()), (true, 3));
     assert_eq!((read(&one, "x").await.unwrap(), read(&other, "y").await.unwrap()), ("1".into(), "2".into()));
-    // One that looks at what is owned only asks nobody.
+    // A transaction that reads only owned keys does not contact the server.
     let looks = pb::TxnRequest { success: vec![op(Op::RequestRange(get("x")))], ..Default::default() };
     stage.server.pause();
     let done = tokio::time::timeout(SHORTLY, one.txn(looks)).await;
     stage.server.signal(Signal::CONT);
-    assert_eq!(done.expect("it asks nobody").unwrap().responses.len(), 1);
+    assert_eq!(done.expect("txn is served from the cache").unwrap().responses.len(), 1);
 }
 
 #[tokio::test]
@@ -161,7 +161,7 @@ async fn a_session_that_ends_keeps_nothing_and_another_begins() {
     let first = owner().await;
     assert_ne!(first, 0);
     stage.client.lease_revoke(pb::LeaseRevokeRequest { id: first }).await.unwrap();
-    // Reads own the key again, once there is another session.
+    // A read reacquires the key once the client has a new session.
     while [0, first].contains(&owner().await) {
         assert_eq!(read(&one, "a").await.unwrap(), "1");
     }
@@ -185,14 +185,14 @@ async fn what_is_too_much_is_given_back() {
 #[tokio::test]
 async fn a_write_waits_for_an_owner_no_longer_than_it_may() {
     let stage = Stage::new("leasing-wait").await;
-    // An owner that answers nobody: its key, without anyone behind it.
+    // Simulate an unresponsive owner with a leasing key that no client watches.
     let lease = stage.client.lease_grant(pb::LeaseGrantRequest { ttl: TTL, id: 0 }).await.unwrap().id;
     let owned = pb::PutRequest { key: "leases/a".into(), lease, ..Default::default() };
     stage.client.put(owned).await.unwrap();
     let one = stage.leasing().await;
     let hurried = one.with(stage.client.with_timeout(SHORTLY));
     let put = || pb::PutRequest { key: "a".into(), value: "1".into(), ..Default::default() };
-    // Who notices first, the server or we, tells it in its own way.
+    // Check only the code, because the message depends on whether the client or the server times out first.
     assert_eq!(hurried.put(put()).await.unwrap_err().code(), Some(Code::DeadlineExceeded));
     assert_eq!(stage.client.range(get("leases/a")).await.unwrap().kvs[0].value, "REVOKE");
     assert_eq!(read(&one, "a").await, None, "nothing was written");
@@ -201,7 +201,7 @@ async fn a_write_waits_for_an_owner_no_longer_than_it_may() {
     assert_eq!(read(&one, "a").await.unwrap(), "1");
 }
 
-/// Whoever reads behind an acknowledged write reads it or a later one, whoever owns the key by then.
+/// A read that starts after an acknowledged write sees that write or a later one, regardless of which client owns the key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_are_linearizable_while_owners_change() {
     let stage = Stage::new("leasing-linear").await;
@@ -244,7 +244,7 @@ async fn reads_are_linearizable_while_owners_change() {
                 let value = read(&leasing, "key")
                     .await
                     .map_or(0, |value| std::str::from_utf8(&value).expect("digits").parse::<u64>().expect("a number"));
-                assert!(value >= floor, "read {value} behind {floor}");
+                assert!(value >= floor, "stale read: got {value}, expected at least {floor}");
                 last = value;
                 tokio::task::yield_now().await;
             }
@@ -255,7 +255,7 @@ async fn reads_are_linearizable_while_owners_change() {
     }
 }
 
-/// Go's proxy is of the same circle: it takes keys from us, and we from it.
+/// Go's leasing proxy uses the same protocol, so each side can revoke the other's keys.
 #[tokio::test]
 async fn gos_leasing_proxy_and_ours_respect_each_other() {
     let Some(reference) = Reference::find() else { return };
@@ -268,10 +268,10 @@ async fn gos_leasing_proxy_and_ours_respect_each_other() {
     write(&one, "a", "1").await;
     assert_eq!(read(&one, "a").await.unwrap(), "1");
     let put = |value: &'static str| pb::PutRequest { key: "a".into(), value: value.into(), ..Default::default() };
-    theirs.put(put("theirs")).await.expect("we give it back");
+    theirs.put(put("theirs")).await.expect("the Rust client releases the key");
     assert_eq!(read(&one, "a").await.unwrap(), "theirs");
-    // Once they own it, our write waits for them, and their reads know of it.
-    theirs.range(get("b")).await.expect("they own it");
+    // A write to a key that the Go proxy owns waits for its release, and the proxy's next read sees the write.
+    theirs.range(get("b")).await.expect("the Go proxy acquires the key");
     assert_eq!(stage.leased().await, ["leases/b"]);
     write(&one, "b", "ours").await;
     assert_eq!(theirs.range(get("b")).await.unwrap().kvs[0].value, "ours");

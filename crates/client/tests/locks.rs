@@ -1,4 +1,4 @@
-//! Locks and elections of this crate, against a server.
+//! Tests the client's locks and elections against a real server.
 
 use bytes::Bytes;
 use client::pb::etcdserverpb as pb;
@@ -11,11 +11,11 @@ async fn serve(label: &str) -> (TempDir, Server, Client) {
     let folder = TempDir::new(label);
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
-    let client = Client::connect(config).await.expect("the server is there");
+    let client = Client::connect(config).await.expect("connect to server");
     (folder, server, client)
 }
 
-/// How many stand in the queue of a name.
+/// Returns the number of sessions queued for `name`, including the holder.
 async fn waiting(client: &Client, name: &str) -> i64 {
     let key = Bytes::from(format!("{name}/"));
     let range_end = client::prefix_end(&key);
@@ -29,7 +29,7 @@ async fn wait_until_waiting(client: &Client, name: &str, count: i64) {
     }
 }
 
-/// Writes `mark` if the lock is held.
+/// Writes the key `mark` if the lock is held, and returns whether it did.
 async fn mark(client: &Client, mutex: &Mutex<'_>) -> bool {
     let put = pb::PutRequest { key: "mark".into(), ..Default::default() };
     let put = pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
@@ -42,17 +42,17 @@ async fn a_lock_is_taken_at_once_or_not_at_all() {
     let (_folder, _server, client) = serve("try-lock").await;
     let (one, two) = (Session::new(&client, 600).await.unwrap(), Session::new(&client, 600).await.unwrap());
     let (first, second) = (Mutex::new(&one, "l"), Mutex::new(&two, "l"));
-    assert!(!mark(&client, &first).await, "nobody has locked it");
+    assert!(!mark(&client, &first).await, "the lock is not held yet");
     assert!(first.try_lock().await.unwrap().is_some());
     assert_eq!(second.try_lock().await.unwrap(), None);
-    assert_eq!(waiting(&client, "l").await, 1, "who does not get it leaves the queue");
+    assert_eq!(waiting(&client, "l").await, 1, "a failed try_lock must leave the queue");
     assert!(mark(&client, &first).await && !mark(&client, &second).await);
     first.unlock().await.unwrap();
     assert!(!mark(&client, &first).await);
     assert!(second.try_lock().await.unwrap().is_some());
     assert!(mark(&client, &second).await);
     two.close().await.unwrap();
-    assert!(!mark(&client, &second).await, "the lock went with the session");
+    assert!(!mark(&client, &second).await, "closing the session must release the lock");
 }
 
 #[tokio::test]
@@ -94,9 +94,9 @@ async fn a_waiter_fails_as_soon_as_its_key_is_deleted() {
         }
     };
     let both = tokio::time::timeout(std::time::Duration::from_secs(120), async { tokio::join!(waits, recreate) });
-    let (waited, ()) = both.await.expect("the waits end while the holder stays");
+    let (waited, ()) = both.await.expect("the waiters fail while the lock is still held");
     assert_eq!(waited, (Err(Error::SessionExpired), Err(Error::NotLeader)));
-    assert_eq!((waiting(&client, "l").await, waiting(&client, "e").await), (2, 2), "the new keys are not theirs");
+    assert_eq!((waiting(&client, "l").await, waiting(&client, "e").await), (2, 2), "the recreated keys must not be deleted");
 }
 
 #[tokio::test]
@@ -124,7 +124,7 @@ async fn who_leads_may_propose_something_else() {
     assert_eq!(second.proclaim("gone".into()).await, Err(Error::NotLeader));
 }
 
-/// Whoever waits has seen nothing of the key since; a compaction and a new connection must not cost the place.
+/// A waiter's watch resumes from an old revision after a reconnect. The waiter must keep its queue position even if that revision was compacted.
 #[tokio::test]
 async fn a_compaction_and_a_restart_cost_nobody_his_place() {
     let (_folder, server, client) = serve("lock-compacted").await;
@@ -142,7 +142,7 @@ async fn a_compaction_and_a_restart_cost_nobody_his_place() {
         let launch = server.launch().clone();
         server.kill();
         let server = launch.try_start().unwrap_or_else(|refusal| panic!("{refusal}"));
-        // The old connection's end may be its answer.
+        // The first put may fail on the old, broken connection.
         while put().await.is_err() {}
         held.unlock().await.unwrap();
         server
@@ -174,7 +174,7 @@ async fn a_client_of_a_namespace_has_locks_and_lists_of_its_own() {
         blue.watch(pb::WatchCreateRequest { range_end: "\0".into(), start_revision: 1, ..Default::default() });
     let mut seen = Vec::new();
     while seen.len() < keys.len() {
-        let told = watch.next().await.unwrap().expect("the watch goes on");
+        let told = watch.next().await.unwrap().expect("watch is open");
         seen.extend(told.events.into_iter().flat_map(|event| event.kv).map(|kv| kv.key));
     }
     assert_eq!(seen, keys);

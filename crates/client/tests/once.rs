@@ -1,4 +1,4 @@
-//! What is sent again when a connection ends at the worst moment, and what never is.
+//! Tests which requests are retried when a connection fails mid-call.
 
 mod fake;
 
@@ -10,7 +10,7 @@ use oxetcd_tests::process::Launch;
 use oxetcd_tests::temp::TempDir;
 use std::time::Duration;
 
-/// The server may have done what it was asked before it went: nobody knows.
+/// A write must not be retried, because the server may have applied it before it disconnected.
 #[tokio::test]
 async fn a_write_is_sent_once() {
     let fake = Fake::start(|_, _| Act::Vanish).await;
@@ -44,11 +44,11 @@ async fn a_read_is_sent_until_it_is_answered() {
     let client = fake.client().await.with_timeout(Duration::from_secs(20));
     assert_eq!(client.range(pb::RangeRequest::default()).await.map(|answer| answer.count), Ok(7));
     assert_eq!(fake.count("Range"), 6);
-    // Nothing is raised by asking who raised what.
-    client.alarm(pb::AlarmRequest::default()).await.expect("an answer");
+    // Listing alarms has no side effects, so it counts as a read.
+    client.alarm(pb::AlarmRequest::default()).await.expect("list alarms");
 }
 
-/// A member that stops takes no more calls while it serves those it has: a write that comes then goes over another connection.
+/// A member that is shutting down finishes its calls but accepts no new ones. A write sent then must be retried on a new connection.
 #[tokio::test]
 async fn a_write_that_was_not_taken_up_is_sent_again() {
     let fake = Fake::start(|(path, _), _| match path.as_str() {
@@ -119,7 +119,7 @@ async fn the_first_write_after_a_restart_is_done() {
     let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
     let server = launch.start();
     let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
-    let client = Client::connect(config).await.expect("the server is there");
+    let client = Client::connect(config).await.expect("connect to server");
     let put = || client.put(pb::PutRequest { key: "a".into(), ..Default::default() });
     put().await.expect("a put");
     server.stop();
@@ -130,14 +130,14 @@ async fn the_first_write_after_a_restart_is_done() {
 
 #[tokio::test]
 async fn nobody_waits_for_a_host_that_says_nothing() {
-    // Connections are taken by the system, and nobody is at home.
-    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("loopback is there");
-    let dead = silent.local_addr().expect("it is bound").to_string();
+    // The kernel accepts connections on this listener, but nothing reads from them.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("bind to loopback");
+    let dead = silent.local_addr().expect("listener is bound").to_string();
     let fake = Fake::start(|_, _| Act::message(&pb::RangeResponse::default())).await;
     let endpoints = vec![dead, fake.address.clone()];
     let config = Config { endpoints, dial_timeout: Duration::from_secs(60), ..Config::default() };
-    // All calls together: none of them may wait for the dead host again, whose turn comes at every other one.
-    let client = Client::connect(config).await.expect("nothing is asked yet").with_timeout(Duration::from_secs(5));
+    // All calls share one deadline. Round-robin picks the dead host for every second call, so waiting for it each time would exceed the deadline.
+    let client = Client::connect(config).await.expect("create client").with_timeout(Duration::from_secs(5));
     for _ in 0..80 {
         assert_eq!(
             client.range(pb::RangeRequest::default()).await.map_err(|e: Error| e.to_string()),
@@ -146,8 +146,7 @@ async fn nobody_waits_for_a_host_that_says_nothing() {
     }
 }
 
-/// A member of Go's refuses a new token while it is one entry behind the one that the token came with: who logged in
-/// elsewhere is refused again.
+/// A Go etcd member rejects a new token until it has applied the entry that issued it, so a client that logged in through another member can be rejected repeatedly.
 #[tokio::test]
 async fn who_is_refused_for_a_new_token_logs_in_again() {
     const REFUSED: usize = 3;
@@ -156,7 +155,7 @@ async fn who_is_refused_for_a_new_token_logs_in_again() {
             "/etcdserverpb.Auth/Authenticate" => {
                 Act::message(&pb::AuthenticateResponse { token: format!("t.{before}"), ..Default::default() })
             }
-            // Each refusal is followed by a login.
+            // Calls alternate between a rejected request and a login.
             _ if for_ever || before <= 2 * (REFUSED - 1) => Act::Refuse(api::Error::InvalidAuthToken),
             _ => Act::Answer(vec!["".into()], Code::Ok),
         });

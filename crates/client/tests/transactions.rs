@@ -1,4 +1,4 @@
-//! Programs that are done as one transaction, against a server, with somebody who interferes at the worst moment.
+//! Tests STM transactions against a server, with conflicting writes injected mid-transaction.
 
 mod fake;
 
@@ -16,7 +16,7 @@ async fn serve(label: &str) -> (TempDir, Server, Client) {
     let folder = TempDir::new(label);
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let config = Config { endpoints: vec![server.client_address()], ..Config::default() };
-    let client = Client::connect(config).await.expect("the server is there");
+    let client = Client::connect(config).await.expect("connect to server");
     (folder, server, client)
 }
 
@@ -30,8 +30,7 @@ async fn get(client: &Client, key: &str) -> Option<Bytes> {
     client.range(request).await.expect("a read").kvs.pop().map(|kv| kv.value)
 }
 
-/// Reads `a`, then `b`, and writes `c`; before its first read of `b` somebody writes `key`. Answers what it read of `b` at
-/// last, and how often it ran.
+/// Runs a transaction that reads `a` and `b` and writes `c`, with a concurrent write to `key` before the first read of `b`. Returns the final value read for `b` and the number of runs.
 async fn interrupted(client: &Client, isolation: Isolation, key: &str) -> (Option<Bytes>, usize) {
     for name in ["a", "b", "c"] {
         put(client, name, "old").await;
@@ -48,7 +47,7 @@ async fn interrupted(client: &Client, isolation: Isolation, key: &str) -> (Optio
             Ok::<_, Error>(b)
         })
         .await
-        .expect("it ends");
+        .expect("transaction commits");
     assert_eq!(get(client, "c").await.unwrap(), "done");
     (done.value, done.runs)
 }
@@ -60,17 +59,17 @@ async fn isolations_differ_in_what_others_may_do() {
     let old = || Some(Bytes::from("old"));
     use Isolation::{ReadCommitted, RepeatableReads, Serializable, SerializableSnapshot};
     for (isolation, key, value, runs) in [
-        // What was read changed.
+        // A key changes after it was read.
         (SerializableSnapshot, "a", old(), 2),
         (Serializable, "a", old(), 2),
         (RepeatableReads, "a", old(), 2),
         (ReadCommitted, "a", old(), 1),
-        // What will be read changed: with one revision for all the first run sees the old value and is not done.
+        // A key changes before it is read. With a pinned revision, the first run sees the old value and conflicts.
         (SerializableSnapshot, "b", new(), 2),
         (Serializable, "b", new(), 2),
         (RepeatableReads, "b", new(), 1),
         (ReadCommitted, "b", new(), 1),
-        // What is written only changed.
+        // A key that is written but not read changes.
         (SerializableSnapshot, "c", old(), 2),
         (Serializable, "c", old(), 1),
         (RepeatableReads, "c", old(), 1),
@@ -92,7 +91,7 @@ async fn a_program_sees_its_own_writes_and_one_revision() {
             if is_first {
                 put(client, "other", "x").await;
             }
-            // The first run's view does not have it; the second one's does.
+            // The key is newer than the first run's revision, so only the second run sees it.
             assert_eq!(stm.get("other").await?.is_none(), is_first);
             stm.put("here", "2");
             assert_eq!(stm.get("here").await?.unwrap(), "2");
@@ -103,13 +102,13 @@ async fn a_program_sees_its_own_writes_and_one_revision() {
             stm.revision("there").await
         })
         .await
-        .expect("it ends");
+        .expect("transaction commits");
     assert_eq!((done.value, done.runs, done.revision), (0, 2, before + 2));
     assert_eq!(get(client, "here").await, None);
     assert_eq!(get(client, "there").await.unwrap(), "3");
 }
 
-/// Two first reads at once, and a write between them: the slower one is read again, at the other's revision.
+/// Two concurrent first reads return different revisions. The slower one must be repeated at the other's revision.
 #[tokio::test]
 async fn reads_that_are_sent_together_are_of_one_revision_too() {
     let fake = Fake::start(|(path, _), before| match path.as_str() {
@@ -125,7 +124,7 @@ async fn reads_that_are_sent_together_are_of_one_revision_too() {
         let (a, b) = tokio::join!(stm.get("a"), stm.get("b"));
         a.and(b)
     };
-    client.transact(program).await.expect("it is done");
+    client.transact(program).await.expect("transaction commits");
     let ranges = fake.calls().into_iter().filter(|(path, _)| path.ends_with("Range"));
     let revisions: Vec<i64> = ranges.map(|(_, r)| pb::RangeRequest::decode(r).expect("a read").revision).collect();
     assert!(matches!(revisions[..], [0, 0, 5 | 6]), "{revisions:?}");
@@ -152,7 +151,7 @@ async fn a_program_that_fails_has_written_nothing() {
         .await;
     assert_eq!(outcome.unwrap_err(), Failure::Own);
     assert_eq!(get(client, "key").await, None);
-    // The server's refusal comes out, too.
+    // Server errors are returned to the caller too.
     let empty = client
         .transact(|stm| async move {
             stm.put("", "value");
@@ -178,7 +177,7 @@ async fn a_view_that_was_compacted_is_taken_anew() {
             stm.get("b").await
         })
         .await
-        .expect("it ends");
+        .expect("transaction commits");
     assert_eq!((done.value.unwrap(), done.runs), ("2".into(), 2));
 }
 
@@ -190,17 +189,17 @@ async fn many_keys_are_read_at_once() {
     let done = client
         .transact_with(Isolation::ReadCommitted, |stm| async move {
             stm.fetch(names.iter().cloned()).await?;
-            // Somebody's later write is not seen: all of it was read.
+            // A later write is not visible, because all keys were already fetched.
             put(client, "key1", "late").await;
             assert_eq!(stm.get("key1").await?, None);
             stm.revision("key299").await
         })
         .await
-        .expect("it ends");
+        .expect("transaction commits");
     assert_eq!(done.value, last);
 }
 
-/// What nobody may ever see changed: money goes from one account to another, and is neither made nor lost.
+/// Concurrent transfers between accounts must never change the total balance that a reader sees.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn money_is_neither_made_nor_lost() {
     const ACCOUNTS: u64 = 4;

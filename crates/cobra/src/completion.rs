@@ -1,22 +1,20 @@
-//! Completion scripts, and the hidden commands `__complete` and `__completeNoDesc` that they ask.
+//! Shell completion scripts, and the hidden `__complete` and `__completeNoDesc` commands that they call.
 //!
-//! The scripts know nothing: they send the words typed so far to the program and offer what it prints. The answer has
-//! cobra's form (a line a candidate, a tab before its explanation, `:directive` at the end), so that scripts of Go's
-//! tools work with ours and the other way round.
+//! The scripts only pass the current arguments to the program and offer what it prints. The output uses cobra's format: one candidate per line, a tab before its description, and `:directive` last. The scripts are therefore interchangeable with those of the Go tools.
 
 use crate::{Call, Command, Exit, Kind, Program, completion_place, finish, flags, print};
 use std::ffi::OsString;
 
-/// Shells that there is a script for.
+/// Shells for which a completion script is available.
 pub const SHELLS: &[&str] = &["bash", "zsh", "fish", "powershell"];
 /// cobra's `ShellCompDirectiveDefault` and `ShellCompDirectiveNoFileComp`.
 const FILES: u8 = 0;
 const NO_FILES: u8 = 4;
 
-/// `completion SHELL`.
+/// Runs `completion SHELL`, which prints the completion script. The shell name has already been validated.
 ///
 /// # Errors
-/// It can't be printed. The table lets only known shells in.
+/// Fails if stdout cannot be written.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     let script = match call.arg(0).as_str() {
         "bash" => BASH,
@@ -27,7 +25,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     print(script.replace("PROGRAM", call.program.root.name()))
 }
 
-/// Answers `__complete WORD…`: candidates for the last word.
+/// Runs `__complete WORD…`, which prints the candidates for the last word. Returns the exit code.
 pub fn answer(program: &'static Program, words: Vec<OsString>, explain: bool) -> u8 {
     let (candidates, directive) = candidates(program, words);
     let line = |(word, about): (String, String)| match explain && !about.is_empty() {
@@ -44,7 +42,7 @@ fn candidates(program: &'static Program, mut words: Vec<OsString>) -> (Vec<(Stri
     let (path, plain) = completion_place(program, words);
     let Some(command) = path.last() else { return (Vec::new(), FILES) };
     if let Some(values) = values(&path, &before, &last) {
-        // All of them, as cobra does it: shells choose.
+        // Like cobra, return all values and let the shell filter them.
         return (values.iter().map(|value| ((*value).to_owned(), String::new())).collect(), FILES);
     }
     if last.starts_with('-') {
@@ -64,12 +62,12 @@ fn candidates(program: &'static Program, mut words: Vec<OsString>) -> (Vec<(Stri
     (found, directive)
 }
 
-/// What the flag takes whose value is typed, behind its `=` or as the word behind it; `None`: something else is typed.
+/// Returns the candidates for a flag's value, in either `--flag=value` or `--flag value` form. Returns `None` if the last word is not a flag value.
 fn values(path: &[&'static Command], before: &str, last: &str) -> Option<&'static [&'static str]> {
     let flags = flags::of(path);
     let named = |word: &str| match word.strip_prefix("--") {
         Some(name) => flags.iter().find(|flag| flag.name == name),
-        // The last one of `-iw`.
+        // In a group of short flags such as `-iw`, only the last can take a value.
         None => flags.iter().find(|flag| flag.short == word.chars().last()),
     };
     if last.starts_with('-') {
@@ -80,7 +78,7 @@ fn values(path: &[&'static Command], before: &str, last: &str) -> Option<&'stati
         return None;
     }
     match named(before) {
-        // It takes no word.
+        // A boolean flag does not consume the next argument.
         Some(flag) if flag.kind == Kind::Bool => None,
         flag => Some(flag.map_or(&[], |flag| flag.values)),
     }
@@ -98,7 +96,7 @@ fn names(path: &[&'static Command], last: &str) -> Vec<(String, String)> {
 const BASH: &str = r#"# bash completion for PROGRAM
 __PROGRAM_complete() {
     local answer directive line last word words=() rest=${COMP_LINE#*"${COMP_WORDS[0]}"}
-    # bash takes words apart at = and :, where no blank stands.
+    # Rejoin the words that bash split at = or : rather than at whitespace.
     for word in "${COMP_WORDS[@]:1:COMP_CWORD}"; do
         if [[ $rest == [[:space:]]* || ${#words[@]} -eq 0 ]]; then
             words+=("$word")
@@ -131,7 +129,7 @@ _PROGRAM() {
     while IFS= read -r line; do
         [[ $line == :* || -z $line ]] || found+=("${${line//:/\\:}/$'\t'/:}")
     done <<<"$answer"
-    # What stands behind the = of a flag is a word of its own.
+    # In --flag=value, complete only the value.
     [[ ${words[CURRENT]} == -*=* ]] && compset -P '*='
     if (( ${#found} )); then
         _describe 'PROGRAM' found
@@ -145,7 +143,7 @@ compdef _PROGRAM PROGRAM
 const FISH: &str = r#"# fish completion for PROGRAM
 function __PROGRAM_complete
     set -l words (commandline -opc) (commandline -ct)
-    # What stands behind the = of a flag is offered with the flag.
+    # In --flag=value, prefix each candidate with the flag.
     set -l flag (string match -r -- '^-.*=' "$words[-1]")
     for line in ($words[1] __complete $words[2..-1] 2>/dev/null | string match -v ':*')
         printf '%s%s\n' "$flag" "$line"
@@ -159,7 +157,7 @@ Register-ArgumentCompleter -Native -CommandName 'PROGRAM' -ScriptBlock {
     param($wordToComplete, $commandAst, $cursorPosition)
     $words = @($commandAst.CommandElements | Select-Object -Skip 1 | ForEach-Object { "$_" })
     if ($wordToComplete -eq '') { $words += '' }
-    # What stands behind the = of a flag is offered with the flag.
+    # In --flag=value, prefix each candidate with the flag.
     $flag = if ($wordToComplete -match '^-.*=') { $Matches[0] } else { '' }
     & PROGRAM __complete @words 2>$null | Where-Object { $_ -notlike ':*' } | ForEach-Object {
         $name, $about = $_ -split "`t", 2
@@ -234,6 +232,6 @@ mod tests {
         for words in [&["defrag", "--load"][..], &["defrag", "--load=small", ""], &["defrag", "--data-dir", ""]] {
             assert!(!of(words).contains(&"small".to_owned()), "{words:?}");
         }
-        assert_eq!(of(&["--unknown", ""]), [""; 0], "it may take a word");
+        assert_eq!(of(&["--unknown", ""]), [""; 0], "an unknown flag may take a value");
     }
 }

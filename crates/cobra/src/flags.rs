@@ -1,4 +1,4 @@
-//! Flags: their tables, and words read by pflag's rules and refused with its texts.
+//! Flag definitions and parsing, with pflag's syntax and error messages.
 
 use super::Command;
 
@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
-/// What a flag's value is.
+/// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Bool,
@@ -20,7 +20,7 @@ pub enum Kind {
     List,
 }
 
-/// A flag as its table row names it.
+/// The definition of a command-line flag.
 #[derive(Clone, Copy, Debug)]
 pub struct Flag {
     pub name: &'static str,
@@ -28,43 +28,43 @@ pub struct Flag {
     pub kind: Kind,
     pub default: &'static str,
     pub help: &'static str,
-    /// What shells offer for its value; empty: names of files.
+    /// Shell completion candidates for the value. If empty, file names are completed.
     pub values: &'static [&'static str],
     pub required: bool,
-    /// Left out of help texts.
+    /// Whether to omit the flag from help.
     pub hidden: bool,
 }
 
 impl Flag {
-    /// A flag without a short name.
+    /// Creates a flag without a short name.
     pub const fn new(name: &'static str, kind: Kind, default: &'static str, help: &'static str) -> Flag {
         Flag { name, short: None, kind, default, help, values: &[], required: false, hidden: false }
     }
 
-    /// A boolean flag, false unless given.
+    /// Creates a boolean flag that defaults to false.
     pub const fn switch(name: &'static str, help: &'static str) -> Flag {
         Flag::new(name, Kind::Bool, "false", help)
     }
 
-    /// The same flag with a one-letter name.
+    /// Sets the flag's one-letter name.
     pub const fn short(mut self, short: char) -> Flag {
         self.short = Some(short);
         self
     }
 
-    /// The same flag, with values that shells offer.
+    /// Sets the shell completion candidates for the flag's value.
     pub const fn offers(mut self, values: &'static [&'static str]) -> Flag {
         self.values = values;
         self
     }
 
-    /// The same flag, which must be given.
+    /// Marks the flag as required.
     pub const fn required(mut self) -> Flag {
         self.required = true;
         self
     }
 
-    /// The same flag, left out of help texts.
+    /// Hides the flag from help.
     pub const fn hidden(mut self) -> Flag {
         self.hidden = true;
         self
@@ -79,16 +79,16 @@ pub enum Value {
     Int(i64),
     Uint(u64),
     Float(f64),
-    /// Nanoseconds.
+    /// A signed duration in nanoseconds.
     Duration(i64),
     List(Vec<String>),
 }
 
 impl Value {
-    /// Reads a value as pflag does.
+    /// Parses a flag value as pflag does.
     ///
     /// # Errors
-    /// The text of Go's `strconv` or `time`.
+    /// Returns the message that Go's parser for this type gives.
     pub fn parse(kind: Kind, text: &str) -> Result<Value, String> {
         Ok(match kind {
             Kind::Bool => Value::Bool(go::parse_bool(text)?),
@@ -107,29 +107,29 @@ fn float(text: &str) -> Result<f64, String> {
     text.parse().map_err(|_| format!("strconv.ParseFloat: parsing {}: invalid syntax", go::quote(text)))
 }
 
-/// Words that were read: values of all flags, which of them were given, and the rest.
+/// A parsed command line: the value of every flag, which flags were set, and the positional arguments.
 #[derive(Clone, Debug, Default)]
 pub struct Parsed {
     values: BTreeMap<&'static str, Value>,
     given: Vec<&'static str>,
-    /// The words that are no flags.
+    /// The positional arguments.
     pub args: Vec<Vec<u8>>,
-    /// How many of them stood before `--`, if it was there.
+    /// Number of positional arguments before `--`, if it was present.
     pub before_dash: Option<usize>,
 }
 
 impl Parsed {
-    /// Whether the flag was on the command line (or set by [`Parsed::set`]).
+    /// Returns whether the flag was set on the command line or by [`Parsed::set`].
     pub fn was_given(&self, name: &str) -> bool {
         self.given.contains(&name)
     }
 
-    /// A boolean flag's value; false when there is no such flag.
+    /// Returns a boolean flag's value, or `false` if there is no such flag.
     pub fn is_true(&self, name: &str) -> bool {
         matches!(self.values.get(name), Some(Value::Bool(true)))
     }
 
-    /// A text flag's value.
+    /// Returns a string flag's value, or an empty string if there is no such flag.
     pub fn text(&self, name: &str) -> &str {
         match self.values.get(name) {
             Some(Value::Text(text)) => text,
@@ -137,7 +137,7 @@ impl Parsed {
         }
     }
 
-    /// An integer flag's value.
+    /// Returns a signed integer flag's value, or 0 if there is no such flag.
     pub fn int(&self, name: &str) -> i64 {
         match self.values.get(name) {
             Some(Value::Int(n)) => *n,
@@ -145,7 +145,7 @@ impl Parsed {
         }
     }
 
-    /// An unsigned flag's value.
+    /// Returns an unsigned integer flag's value, or 0 if there is no such flag.
     pub fn uint(&self, name: &str) -> u64 {
         match self.values.get(name) {
             Some(Value::Uint(n)) => *n,
@@ -153,7 +153,7 @@ impl Parsed {
         }
     }
 
-    /// The value of a flag with a fraction.
+    /// Returns a floating-point flag's value, or 0 if there is no such flag.
     pub fn float(&self, name: &str) -> f64 {
         match self.values.get(name) {
             Some(Value::Float(x)) => *x,
@@ -161,7 +161,7 @@ impl Parsed {
         }
     }
 
-    /// A duration flag's value, nanoseconds.
+    /// Returns a duration flag's value in nanoseconds, or 0 if there is no such flag.
     pub fn nanoseconds(&self, name: &str) -> i64 {
         match self.values.get(name) {
             Some(Value::Duration(n)) => *n,
@@ -169,7 +169,7 @@ impl Parsed {
         }
     }
 
-    /// A list flag's value.
+    /// Returns a list flag's items, or an empty slice if there is no such flag.
     pub fn list(&self, name: &str) -> &[String] {
         match self.values.get(name) {
             Some(Value::List(list)) => list,
@@ -177,12 +177,12 @@ impl Parsed {
         }
     }
 
-    /// Any flag's value.
+    /// Returns the value of a flag of any type.
     pub fn value(&self, name: &str) -> Option<&Value> {
         self.values.get(name)
     }
 
-    /// Sets a flag as if it had been given.
+    /// Sets a flag as if it had appeared on the command line.
     pub fn set(&mut self, flag: &Flag, value: Value) {
         match (self.values.get_mut(flag.name), value) {
             (Some(Value::List(list)), Value::List(more)) if self.given.contains(&flag.name) => list.extend(more),
@@ -196,17 +196,17 @@ impl Parsed {
 
 const HELP: &Flag = &Flag::switch("help", "").short('h');
 
-/// All flags that count at the end of this path, the command's own first.
+/// Returns the flags of the last command in `path`, followed by the inherited ones.
 pub fn of(path: &[&'static Command]) -> Vec<&'static Flag> {
     let own = path.last().map(|c| c.flags).unwrap_or_default();
     let inherited = path.iter().rev().flat_map(|c| c.persistent);
     own.iter().chain(inherited).chain([HELP]).collect()
 }
 
-/// Reads words.
+/// Parses command-line arguments against `flags`.
 ///
 /// # Errors
-/// pflag's text for the first wrong one.
+/// Returns pflag's message for the first invalid argument.
 pub fn parse(flags: &[&'static Flag], words: &[OsString]) -> Result<Parsed, String> {
     let mut parsed = Parsed::default();
     for flag in flags.iter().rev() {
@@ -300,13 +300,12 @@ fn set(parsed: &mut Parsed, flag: &Flag, text: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// The words without flags and their values, as cobra sees them while it looks for the command: an unknown flag takes
-/// the word behind it.
+/// Returns the positional arguments as cobra sees them during command lookup, where an unknown flag consumes the next argument.
 pub fn without_flags(words: &[OsString], path: &[&'static Command]) -> Vec<String> {
     plain_words(words, path).into_iter().map(|at| words[at].to_string_lossy().into_owned()).collect()
 }
 
-/// Where the first of these words stands.
+/// Returns the index of the first positional argument.
 pub fn position_of_first(words: &[OsString], path: &[&'static Command]) -> Option<usize> {
     plain_words(words, path).first().copied()
 }

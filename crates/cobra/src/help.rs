@@ -2,10 +2,10 @@
 
 use super::{Command, Flag, Kind, Program, path_text};
 
-/// Names in a list are padded to at least this.
+/// Minimum width of the name column in a command list.
 const NAME_WIDTH: usize = 11;
 
-/// What `--help` prints.
+/// Returns the `--help` text of the last command in `path`.
 pub fn help(program: &Program, path: &[&'static Command]) -> String {
     let Some(command) = path.last() else { return String::new() };
     let about = if command.long.is_empty() { command.short } else { command.long };
@@ -15,14 +15,14 @@ pub fn help(program: &Program, path: &[&'static Command]) -> String {
     format!("{head}{}{pointer}", usage(program, path))
 }
 
-/// The usage block, which also follows the text of a misuse.
+/// Returns the usage block, which is part of the help and also follows a usage error.
 pub fn usage(program: &Program, path: &[&'static Command]) -> String {
     let Some(command) = path.last() else { return String::new() };
     let mut text = String::from("Usage:");
     let parents = path_text(&path[..path.len() - 1]);
     let prefix = if path.len() > 1 { format!("{parents} ") } else { String::new() };
     if command.run.is_some() {
-        // A command that takes one word of a few says no more than that.
+        // Omit `[flags]` for a command with a fixed set of valid arguments.
         let flags = if command.one_of.is_empty() { " [flags]" } else { "" };
         text += &format!("\n  {prefix}{}{flags}", command.usage);
     }
@@ -75,7 +75,7 @@ fn flag_blocks(path: &[&'static Command]) -> String {
     text
 }
 
-/// A root whose global flags are hidden hides `--help` too.
+/// Returns whether to hide `--help`, which is the case on a root command with hidden global flags.
 fn help_is_hidden(path: &[&'static Command]) -> bool {
     path.len() == 1 && path.iter().any(|c| c.persistent.iter().any(|flag| flag.hidden))
 }
@@ -100,12 +100,12 @@ impl<'a> From<&'a Flag> for Shown<'a> {
     }
 }
 
-/// Flags in pflag's layout, sorted by name.
+/// Formats flag help in pflag's layout, sorted by name.
 pub fn flag_usages(flags: &'static [Flag]) -> String {
     usages(flags.iter().map(Shown::from).collect())
 }
 
-/// The same, with the `--help` of this command among them.
+/// Formats flag help like `flag_usages`, including the `--help` flag of `command`.
 pub fn flag_usages_and_help(flags: &'static [Flag], command: &str) -> String {
     let about = format!("help for {command}");
     usages(flags.iter().map(Shown::from).chain([Shown::help(&about)]).collect())

@@ -1,14 +1,12 @@
-//! Command lines by the rules of cobra and pflag, from tables.
+//! Table-driven command-line parsing, compatible with Go's cobra and pflag.
 //!
-//! Scripts depend on how `etcdctl` and `etcdutl` read their words: flags stand anywhere until `--`, unique prefixes of
-//! command names count, a parent command with an unknown word prints its help and succeeds, a wrong flag prints the
-//! usage to standard error and fails with 1. No general parser does exactly that, and the rules fit on two pages.
+//! Scripts depend on how `etcdctl` and `etcdutl` parse arguments. Flags may appear anywhere before `--`, and a unique prefix selects a command. A parent command given an unknown subcommand prints its help and succeeds. An invalid flag prints the usage to stderr and exits with code 1. No general-purpose parser behaves exactly this way, and the rules are short.
 //!
-//! * [`Command`] and [`Flag`] are constant tables; [`Program`] is a tree of them.
-//! * `flags` reads words into [`Parsed`]; `help` makes texts; [`run`] finds the command, reads its flags and calls it.
-//! * `out` prints: all that programs say goes through it.
-//! * [`completion`] answers shells that ask what could be typed next.
-#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic where nobody reads")]
+//! * [`Command`] and [`Flag`] are constant tables, and [`Program`] is a tree of them.
+//! * `flags` parses arguments into [`Parsed`], `help` renders help, and [`run`] finds and runs the command.
+//! * `out` handles all output to stdout and stderr.
+//! * [`completion`] implements shell completion.
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe")]
 
 pub mod advice;
 pub mod completion;
@@ -23,41 +21,41 @@ pub use out::{Out, print, print_line, tell, tell_bare};
 
 use std::ffi::{OsStr, OsString};
 
-/// A command, or a parent of commands.
+/// A command, which may have subcommands.
 #[derive(Debug)]
 pub struct Command {
-    /// The name, and what follows it on the usage line.
+    /// The usage line: the command's name followed by its arguments.
     pub usage: &'static str,
-    /// One line for the parent's list.
+    /// One-line description, shown in the parent's command list.
     pub short: &'static str,
-    /// Printed above the usage instead of `short`; empty: `short`.
+    /// Long description, printed above the usage. If empty, `short` is used.
     pub long: &'static str,
     pub example: &'static str,
-    /// Title of the group in the parent's list; empty: no group.
+    /// Title of the command's group in the parent's command list, or empty for none.
     pub group: &'static str,
     pub flags: &'static [Flag],
-    /// Flags of this command and all below it.
+    /// Flags that apply to this command and all of its subcommands.
     pub persistent: &'static [Flag],
     pub commands: &'static [Command],
-    /// Words the one argument must be among; empty: no check.
+    /// If not empty, the command takes exactly one argument, which must be one of these.
     pub one_of: &'static [&'static str],
-    /// How many arguments there must be, checked before the command runs.
+    /// The exact number of positional arguments required, checked before the command runs.
     pub exactly: Option<usize>,
-    /// How many arguments there must be at least, and how many there may be at most; looked at without `exactly`.
+    /// The minimum and optional maximum number of positional arguments.
     pub between: (usize, Option<usize>),
-    /// Left out of lists and suggestions.
+    /// Whether to omit the command from help and suggestions.
     pub hidden: bool,
-    /// Go's tool lacks it: no beginning of its name calls it.
+    /// Whether the command exists only in oxetcd. Such commands are excluded from prefix matching.
     pub is_ours: bool,
-    /// `None`: the command prints its help.
+    /// The command's handler. If `None`, the command prints its help.
     pub run: Option<Run>,
 }
 
-/// What a command does.
+/// The function that runs a command.
 pub type Run = fn(&mut Call) -> Result<(), Exit>;
 
 impl Command {
-    /// A command without anything, for `..Command::EMPTY` in tables.
+    /// A command with all fields empty, for use as `..Command::EMPTY`.
     pub const EMPTY: Command = Command {
         usage: "",
         short: "",
@@ -75,34 +73,33 @@ impl Command {
         run: None,
     };
 
-    /// The word that calls it.
+    /// Returns the command's name, which is the first word of its usage line.
     pub fn name(&self) -> &'static str {
         self.usage.split(' ').next().unwrap_or_default()
     }
 }
 
-/// A program: its root command and its manners.
+/// A command-line program: its root command and its help and error settings.
 #[derive(Debug)]
 pub struct Program {
     pub root: Command,
-    /// Titles of the groups of the root's list, in order; empty: one list.
+    /// Titles of the root's command groups, in order. If empty, all commands are shown in one list.
     pub groups: &'static [&'static str],
     /// Last line of every help text.
     pub pointer: &'static str,
-    /// How errors of the command line are printed once more after the usage.
+    /// Whether and how a usage error is printed again after the usage text.
     pub repeats_errors: Repeats,
-    /// Commands and flags of former versions, and what is typed today: told behind the error that they are unknown. A flag
-    /// that had several meanings stands behind its command: `role grant-permission --path`.
+    /// Removed commands and flags with their replacements, shown as a hint after an unknown command or flag error. A flag that had several meanings is qualified by its command: `role grant-permission --path`.
     pub former: &'static [(&'static str, &'static str)],
 }
 
-/// Whether a program's `main` prints the error that cobra has printed already.
+/// How a Go program's `main` repeats an error that cobra has already printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Repeats {
     Never,
-    /// As cobra did (etcdutl).
+    /// Repeats the full `Error: ...` line, as etcdutl does.
     Line,
-    /// The text alone, without an end of line (etcd).
+    /// Repeats only the message, without a newline, as etcd does.
     Bare,
 }
 
@@ -116,68 +113,68 @@ impl Repeats {
     }
 }
 
-/// Why a program ends with another code than 0.
+/// A command failure: a nonzero exit code and an optional message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Exit {
     pub code: u8,
-    /// Printed as `Error: …`; `None`: all is said.
+    /// The message, printed as `Error: …`. `None` if the error was already reported.
     pub error: Option<String>,
 }
 
 impl Exit {
-    /// Code and text.
+    /// Creates a failure with an exit code and a message.
     pub fn with(code: u8, error: impl Into<String>) -> Exit {
         Exit { code, error: Some(error.into()) }
     }
 
-    /// A code alone.
+    /// Creates a failure with an exit code and no message.
     pub fn code(code: u8) -> Exit {
         Exit { code, error: None }
     }
 
-    /// Code 1: anything went wrong.
+    /// Creates a general failure, with exit code 1.
     pub fn error(error: impl ToString) -> Exit {
         Exit::with(1, error.to_string())
     }
 
-    /// Code 3: bad input.
+    /// Creates a failure for invalid input, with exit code 3.
     pub fn input(error: impl Into<String>) -> Exit {
         Exit::with(3, error)
     }
 
-    /// Code 4: a feature that is not there, such as an output format.
+    /// Creates a failure for an unsupported feature, such as an output format, with exit code 4.
     pub fn feature(error: impl Into<String>) -> Exit {
         Exit::with(4, error)
     }
 
-    /// Code 128: wrong arguments.
+    /// Creates a failure for invalid arguments, with exit code 128.
     pub fn arguments(error: impl Into<String>) -> Exit {
         Exit::with(128, error)
     }
 }
 
-/// A command that was called: the program, the way to the command, and what was given.
+/// A command invocation: the program, the command path, and the parsed flags and arguments.
 #[derive(Debug)]
 pub struct Call {
     pub program: &'static Program,
-    /// From the root to the command.
+    /// The commands from the root to the invoked one.
     pub path: Vec<&'static Command>,
     pub given: Parsed,
 }
 
 impl Call {
-    /// The words besides the flags.
+    /// Returns the positional arguments.
     pub fn args(&self) -> &[Vec<u8>] {
         &self.given.args
     }
 
-    /// An argument as text; bytes that are no UTF-8 are replaced.
+    /// Returns a positional argument, lossily converted to UTF-8, or an empty string if it is missing.
     pub fn arg(&self, at: usize) -> String {
         self.given.args.get(at).map(|word| String::from_utf8_lossy(word).into_owned()).unwrap_or_default()
     }
 }
 
-/// Runs the program with these words (without its own name). Answers the exit code.
+/// Runs the program with `args`, which exclude the program name, and returns the exit code.
 pub fn run(program: &'static Program, words: Vec<OsString>) -> u8 {
     run_with(program, words, || ())
 }
@@ -214,7 +211,7 @@ pub fn run_with(program: &'static Program, mut words: Vec<OsString>, before_erro
     finish(action(&mut call).inspect_err(|_| before_error()))
 }
 
-/// Whether the word is one of cobra's hidden commands, and whether explanations are wanted.
+/// If `arg` is one of cobra's hidden completion commands, returns whether it includes descriptions.
 fn asks_for_completion(word: &OsStr) -> Option<bool> {
     match word.to_str() {
         Some("__complete") => Some(true),
@@ -223,14 +220,14 @@ fn asks_for_completion(word: &OsStr) -> Option<bool> {
     }
 }
 
-/// The command that these words name, and how many words that are no flags stand behind its name.
+/// Returns the command path that `args` select and the number of positional arguments after it.
 pub(crate) fn completion_place(program: &'static Program, words: Vec<OsString>) -> (Vec<&'static Command>, usize) {
     let (path, rest) = find(program, words);
     let plain = flags::without_flags(&rest, &path).len();
     (path, plain)
 }
 
-/// Prints why a command failed. Answers its code.
+/// Prints a command's error, if any, and returns its exit code.
 pub fn finish(outcome: Result<(), Exit>) -> u8 {
     match outcome {
         Ok(()) => 0,
@@ -274,12 +271,12 @@ fn check(path: &[&'static Command], given: &Parsed) -> Result<(), String> {
     if missing.is_empty() { Ok(()) } else { Err(format!("required flag(s) {} not set", missing.join(", "))) }
 }
 
-/// The words that name the command: `etcdctl lease grant`.
+/// Returns the full name of a command, such as `etcdctl lease grant`.
 pub fn path_text(path: &[&Command]) -> String {
     path.iter().map(|command| command.name()).collect::<Vec<_>>().join(" ")
 }
 
-/// The command that the words name, and the words without those names.
+/// Returns the command path that `args` select, and the arguments with the command names removed.
 fn find(program: &'static Program, mut words: Vec<OsString>) -> (Vec<&'static Command>, Vec<OsString>) {
     let mut path = vec![&program.root];
     loop {
@@ -293,8 +290,7 @@ fn find(program: &'static Program, mut words: Vec<OsString>) -> (Vec<&'static Co
     }
 }
 
-/// The child with this name, or the only one whose name begins so. What Go's tool lacks, or has no longer, is called by its
-/// whole name alone, so that each beginning means what it means there.
+/// Finds a subcommand by exact name or unique prefix. Hidden and oxetcd-only commands need their full name, so that every prefix resolves as it does in the Go tool.
 fn child(command: &'static Command, word: &str) -> Option<&'static Command> {
     if let Some(exact) = command.commands.iter().find(|c| c.name() == word) {
         return Some(exact);
@@ -303,18 +299,18 @@ fn child(command: &'static Command, word: &str) -> Option<&'static Command> {
     matches.next().filter(|_| matches.next().is_none() && !word.is_empty())
 }
 
-/// One line for somebody who knows a former version.
+/// Prints a hint with the replacement if one of `args` is a removed command or flag.
 fn tell_former(program: &Program, path: &[&Command], words: &[&str]) {
     let command = path_text(path.get(1..).unwrap_or_default());
     let row = |old: &str| program.former.iter().find(|(row, _)| *row == old);
     for old in words {
         if let Some((_, new)) = row(&format!("{command} {old}")).or_else(|| row(old)) {
-            return advice::hint(format!("{old} is gone; today: {new}"));
+            return advice::hint(format!("{old} was removed; replacement: {new}"));
         }
     }
 }
 
-/// The flag that pflag's text calls unknown.
+/// Extracts the flag from one of pflag's unknown flag errors.
 fn unknown_flag(text: &str) -> Option<String> {
     let short = text.strip_prefix("unknown shorthand flag: '").and_then(|rest| rest.chars().next());
     text.strip_prefix("unknown flag: ").map(str::to_owned).or(short.map(|short| format!("-{short}")))
@@ -340,16 +336,16 @@ fn unknown_command(program: &'static Program, word: &str, words: &[OsString]) ->
     }
     tell(format!("Error: {text}\nRun '{root} --help' for usage."));
     program.repeats_errors.tell(&text);
-    // An unknown flag before the command may have taken it for its value.
+    // Also check the flags, because an unknown flag may have consumed the command name as its value.
     let flags = words.iter().filter_map(|word| word.to_str()).filter(|word| word.starts_with('-'));
     tell_former(program, &[], &[word].into_iter().chain(flags).collect::<Vec<_>>());
     1
 }
 
-/// Names at most so many edits away are suggested.
+/// Maximum edit distance at which a command name is suggested.
 const SUGGESTED_DISTANCE: usize = 2;
 
-/// Levenshtein's distance, blind to case.
+/// Returns the case-insensitive Levenshtein distance.
 fn distance(a: &str, b: &str) -> usize {
     let (a, b) = (a.to_lowercase(), b.to_lowercase());
     let b: Vec<char> = b.chars().collect();
@@ -375,15 +371,15 @@ fn misuse(program: &Program, path: &[&'static Command], text: &str) -> u8 {
     1
 }
 
-/// Prints the help of the command to standard output. Answers the exit code.
+/// Prints a command's help to stdout and returns the exit code.
 pub fn print_help(program: &Program, path: &[&'static Command]) -> u8 {
     finish(print(help::help(program, path)))
 }
 
-/// `help [command …]`: the help of that command.
+/// Runs `help [command …]`, which prints that command's help.
 ///
 /// # Errors
-/// It can't be printed. An unknown topic is told on standard error, and is none.
+/// Fails if stdout cannot be written. An unknown topic is reported on stderr but is not an error.
 pub fn help_command(call: &mut Call) -> Result<(), Exit> {
     let words: Vec<OsString> = (0..call.args().len()).map(|i| OsString::from(call.arg(i))).collect();
     let shown: Vec<String> = (0..call.args().len()).map(|i| format!("`{}`", call.arg(i))).collect();

@@ -1,8 +1,6 @@
-//! Standard output and standard error, as Go's programs have them: nothing panics, and where the reader of one went away
-//! (`| head`) the program ends by SIGPIPE.
+//! Output to stdout and stderr that behaves as in Go: writes never panic, and a closed pipe (`| head`) terminates the process with SIGPIPE.
 //!
-//! Rust ignores that signal at the start and tells of an error instead, of which `println!` panics. Who dropped that error
-//! would print for ever to nobody. Sockets are not meant: their errors are the client's affair.
+//! Rust ignores SIGPIPE and returns an error instead, on which `println!` panics. Ignoring that error would let a command print forever with no reader. Sockets are unaffected, and the client handles their errors.
 
 use crate::Exit;
 use signal_hook::consts::SIGPIPE;
@@ -10,22 +8,22 @@ use signal_hook::low_level::emulate_default_handler;
 use std::fmt::Display;
 use std::io::{self, BufWriter, ErrorKind, StdoutLock, Write as _};
 
-/// What a shell adds to the number of the signal that ended a program.
+/// Offset that a shell adds to the signal number to form the exit status of a killed process.
 const SIGNALLED: i32 = 128;
 
-/// Prints to standard output, at once.
+/// Prints to stdout and flushes.
 ///
 /// # Errors
-/// As [`Out::line`].
+/// Fails if stdout cannot be written. See [`Out::line`].
 pub fn print(text: impl AsRef<[u8]>) -> Result<(), Exit> {
     let mut out = io::stdout().lock();
     out.write_all(text.as_ref()).and_then(|()| out.flush()).map_err(|e| failed(&e))
 }
 
-/// Prints a line to standard output, at once.
+/// Prints a line to stdout and flushes.
 ///
 /// # Errors
-/// As [`Out::line`].
+/// Fails if stdout cannot be written. See [`Out::line`].
 pub fn print_line(text: impl Display) -> Result<(), Exit> {
     print(format!("{text}\n"))
 }
@@ -35,34 +33,34 @@ pub fn tell(text: impl Display) {
     tell_bare(format!("{text}\n"));
 }
 
-/// The same without the end of a line.
+/// Prints to stderr without a trailing newline.
 pub fn tell_bare(text: impl AsRef<[u8]>) {
     match io::stderr().lock().write_all(text.as_ref()) {
         Err(e) if e.kind() == ErrorKind::BrokenPipe => end_by_sigpipe(),
-        // Nobody is left to be told.
+        // Other errors cannot be reported, because stderr itself failed.
         Ok(()) | Err(_) => {}
     }
 }
 
-/// Many lines for standard output; written when there are enough, and by [`Out::done`].
+/// A buffered writer for stdout. It is flushed when full and by [`Out::flush`].
 pub struct Out(BufWriter<StdoutLock<'static>>);
 
 impl Out {
-    #[allow(clippy::new_without_default, reason = "a lock is taken, not made up")]
+    #[allow(clippy::new_without_default, reason = "construction locks stdout")]
     pub fn new() -> Out {
         Out(BufWriter::new(io::stdout().lock()))
     }
 
-    /// One line.
+    /// Writes `text` followed by a newline.
     ///
     /// # Errors
-    /// The output can't be written, as on a full disk. Where it has no reader any more, the program ends here.
+    /// Fails if stdout cannot be written, for example on a full disk. A closed pipe terminates the process instead.
     pub fn line(&mut self, text: impl AsRef<[u8]>) -> Result<(), Exit> {
         self.text(text)?;
         self.text(b"\n")
     }
 
-    /// Text without the end of a line.
+    /// Writes `text` without a newline.
     ///
     /// # Errors
     /// As [`Out::line`].
@@ -70,7 +68,7 @@ impl Out {
         self.0.write_all(text.as_ref()).map_err(|e| failed(&e))
     }
 
-    /// Writes what is left.
+    /// Flushes the buffered output.
     ///
     /// # Errors
     /// As [`Out::line`].
@@ -86,11 +84,11 @@ fn failed(e: &io::Error) -> Exit {
     Exit::error(format!("write to standard output: {}", go::os_text(e)))
 }
 
-/// Ends as whoever reads the codes of a pipeline expects it.
+/// Terminates the process with SIGPIPE, the status that shell pipelines expect.
 fn end_by_sigpipe() -> ! {
-    // The first process of a container gets no signal that it has no handler for.
+    // PID 1 does not receive signals that it has no handler for, so it exits with the equivalent code.
     if std::process::id() != 1 {
-        // It does not come back from a signal that ends programs.
+        // This does not return, because SIGPIPE's default action terminates the process.
         drop(emulate_default_handler(SIGPIPE));
     }
     std::process::exit(SIGNALLED + SIGPIPE)

@@ -1,13 +1,12 @@
-//! The Disk port: everything the log and the page store ask of an operating system's files.
+//! File system abstraction used by the WAL and the backend.
 //!
-//! [`RealDisk`] is Linux. [`SimDisk`] keeps files in memory and knows what a crash may lose: bytes not synced,
-//! names whose directory was not synced, halves of sectors. Every call that touches a platform is here, so
-//! nothing above this crate names `std::fs` or a system call.
+//! [`RealDisk`] uses Linux system calls. [`SimDisk`] keeps files in memory and models what a crash can lose: unsynced data, unsynced directory entries, and parts of a torn write. All platform-specific calls are in this crate, so the storage code needs neither `std::fs` nor system calls.
 //!
-//! Durability rules (POSIX on ext4/xfs, what etcd relies on): written bytes are durable after
-//! [`File::sync_data`]; a created, renamed or removed name is durable after [`Disk::sync_dir`] of its parent, and
-//! a rename within a directory that is not durable yet is undone by a crash as a whole or not at all;
-//! `sync_data` makes a changed file length durable too.
+//! The durability rules are those that etcd relies on (POSIX on ext4 or xfs):
+//!
+//! - Written data and a changed file length are durable after [`File::sync_data`].
+//! - Creating, renaming or removing a file is durable after [`Disk::sync_dir`] on the parent directory.
+//! - A rename within one directory is atomic: a crash before the sync undoes it completely or not at all.
 
 mod real;
 mod sim;
@@ -15,7 +14,7 @@ mod sim;
 pub use real::{RealDisk, is_only_user};
 pub use sim::{BAD_SECTOR, Crash, Fault, SimDisk, SimOptions};
 
-/// Whether there is no room, on the disk or in the user's share of it.
+/// Returns whether the error means that the disk is full or the user's quota is exceeded.
 pub fn is_full(e: &std::io::Error) -> bool {
     matches!(e.kind(), std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded)
 }
@@ -33,13 +32,13 @@ impl std::fmt::Debug for dyn Disk {
     }
 }
 
-/// How [`Disk::open`] opens a file. Files are always opened for reading; never with truncation.
+/// Options for [`Disk::open`]. Files are always readable and are never truncated on open.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpenOptions {
     pub write: bool,
-    /// Create the file when it is absent.
+    /// Create the file if it does not exist.
     pub create: bool,
-    /// Fail with `AlreadyExists` when it is there.
+    /// Fail with `AlreadyExists` if the file exists.
     pub create_new: bool,
     /// Permission bits of a created file (before umask); 0 means 0o600.
     pub mode: u32,
@@ -64,33 +63,32 @@ impl OpenOptions {
     }
 }
 
-/// What stands behind a name.
+/// Metadata of a file or directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Metadata {
     pub is_dir: bool,
-    /// Bytes; 0 for a directory.
+    /// File length in bytes, or 0 for a directory.
     pub len: u64,
     /// Permission bits (0o777 mask).
     pub mode: u32,
 }
 
-/// Which lock, of which kind: Go etcd sees only the same kind.
+/// Kind of advisory file lock. Locks of different kinds do not conflict, so each file must use the same kind as in Go etcd.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockKind {
-    /// Open-file-description write lock on the whole file (`F_OFD_SETLK`): WAL segments.
+    /// Open file description write lock on the whole file (`F_OFD_SETLK`). Used for WAL segments.
     OfdExclusive,
-    /// `flock(LOCK_EX)`: the page store opened for writing.
+    /// `flock(LOCK_EX)`. Used for a backend file that is open for writing.
     FlockExclusive,
-    /// `flock(LOCK_SH)`: the page store opened read-only.
+    /// `flock(LOCK_SH)`. Used for a backend file that is open read-only.
     FlockShared,
 }
 
-/// One open file. Locks end when it is dropped.
+/// An open file. Dropping it releases its locks.
 pub trait File: Send + Sync {
     /// Reads at most `buf.len()` bytes at `offset`; fewer only at the end of the file.
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize>;
-    /// Fills `buf` from `offset` if that takes no waiting for the device: `false` when it would, or when the platform can't
-    /// say.
+    /// Fills `buf` from `offset` without blocking on the device. Returns `false` if the data is not in the kernel's page cache or the platform does not support non-blocking reads.
     fn read_at_once(&self, buf: &mut [u8], offset: u64) -> io::Result<bool>;
     /// Writes all of `buf` at `offset`, growing the file if needed.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
@@ -98,20 +96,19 @@ pub trait File: Send + Sync {
     fn sync_data(&self) -> io::Result<()>;
     /// Makes content and all metadata durable (`fsync`).
     fn sync_all(&self) -> io::Result<()>;
-    /// Length in bytes.
+    /// Returns the file length in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Truncates or extends (with zeros) to `len` bytes.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Reserves space for `[0, len)` and extends the file to `len` with zeros; falls back to `set_len` where the
-    /// file system has no reservation. When it fails, the file may have grown by a part of that.
+    /// Preallocates `[0, len)` and extends the file to `len` bytes with zeros. Falls back to `set_len` if the file system does not support preallocation. On failure, the file may have been partially extended.
     fn allocate(&self, len: u64) -> io::Result<()>;
-    /// Gives the space of `[offset, offset + len)` back; the range reads as zeros. `Unsupported` where it can't.
+    /// Deallocates `[offset, offset + len)`, which then reads as zeros. Fails with `Unsupported` if the file system cannot punch holes.
     fn punch_hole(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Writes zeros over `[offset, offset + len)`, where small writes are to follow.
+    /// Writes zeros to `[offset, offset + len)` in a way that keeps later small writes to the range cheap.
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()>;
-    /// Advises to drop what the kernel has cached of the file and takes for written.
+    /// Advises the kernel to drop the file's clean pages from the page cache.
     fn evict(&self);
-    /// Takes the lock without waiting: `false` when another holder has it.
+    /// Tries to acquire the lock without blocking. Returns `false` if another handle holds it.
     fn try_lock(&self, kind: LockKind) -> io::Result<bool>;
     /// Releases a lock taken by [`File::try_lock`].
     fn unlock(&self, kind: LockKind) -> io::Result<()>;
@@ -128,32 +125,31 @@ pub trait File: Send + Sync {
         Ok(())
     }
 
-    /// Whether the file holds no byte.
+    /// Returns whether the file has length 0.
     fn is_empty(&self) -> io::Result<bool> {
         Ok(self.len()? == 0)
     }
 }
 
-/// Files by path. Paths are taken as given; nothing here follows a working directory of its own.
+/// Path-based file system operations. Paths are used as given; a `Disk` has no working directory of its own.
 pub trait Disk: Send + Sync {
     fn open(&self, path: &Path, options: OpenOptions) -> io::Result<Box<dyn File>>;
-    /// `NotFound` when nothing stands there.
+    /// Returns the metadata of `path`, or a `NotFound` error if it does not exist.
     fn metadata(&self, path: &Path) -> io::Result<Metadata>;
-    /// Names in a directory, sorted; names that are not UTF-8 are left out (etcd makes none).
+    /// Returns the sorted entry names of a directory. Skips names that are not UTF-8, which etcd never creates.
     fn read_dir(&self, path: &Path) -> io::Result<Vec<String>>;
     /// Creates the directory and its missing parents with permission bits `mode`, durably.
     fn create_dir_all(&self, path: &Path, mode: u32) -> io::Result<()>;
-    /// Renames a file or directory, replacing a file of the target's name. Within one directory a crash leaves the names
-    /// of before or those of after.
+    /// Renames a file or directory, replacing any existing file at `to`. A rename within one directory is atomic across a crash.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove_file(&self, path: &Path) -> io::Result<()>;
     fn remove_dir_all(&self, path: &Path) -> io::Result<()>;
     /// Makes creations, renames and removals in the directory durable.
     fn sync_dir(&self, path: &Path) -> io::Result<()>;
-    /// Bytes an unprivileged writer may still use on the file system that holds `path`.
+    /// Returns the number of bytes available to an unprivileged user on the file system that contains `path`.
     fn available(&self, path: &Path) -> io::Result<u64>;
 
-    /// Whether something stands at `path`.
+    /// Returns whether a file or directory exists at `path`.
     fn exists(&self, path: &Path) -> io::Result<bool> {
         match self.metadata(path) {
             Ok(_) => Ok(true),
@@ -162,7 +158,7 @@ pub trait Disk: Send + Sync {
         }
     }
 
-    /// The whole file, refused with `InvalidData` when it is longer than `limit` bytes.
+    /// Reads the whole file. Fails with `InvalidData` if it is longer than `limit` bytes.
     fn read(&self, path: &Path, limit: u64) -> io::Result<Vec<u8>> {
         let file = self.open(path, OpenOptions::read())?;
         let len = file.len()?;

@@ -1,4 +1,4 @@
-//! The disk of the operating system: Linux, through `std::fs` and `rustix`.
+//! The Linux implementation of `Disk`, built on `std::fs` and `rustix`.
 
 use crate::{Disk, File, LockKind, Metadata, OpenOptions, SharedDisk};
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, SeekFrom};
@@ -10,7 +10,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::sync::Arc;
 
-/// The machine's own file systems.
+/// A `Disk` backed by the operating system's file systems.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RealDisk {
     lazy: bool,
@@ -21,7 +21,7 @@ impl RealDisk {
         Arc::new(RealDisk { lazy: false })
     }
 
-    /// Every sync is left out (`--unsafe-no-fsync`): a crash of the machine loses data.
+    /// Returns a disk that skips every sync (`--unsafe-no-fsync`). A machine crash can then lose data.
     pub fn without_sync() -> SharedDisk {
         Arc::new(RealDisk { lazy: true })
     }
@@ -61,10 +61,10 @@ impl Disk for RealDisk {
         let missing = path.ancestors().take_while(|p| !p.as_os_str().is_empty() && !p.exists()).collect::<Vec<_>>();
         fs::DirBuilder::new().recursive(true).mode(mode).create(path)?;
         for made in missing.into_iter().rev() {
-            // A bare name has the parent "", which no system call takes.
+            // The parent of a bare file name is the empty path, which system calls reject.
             let parent = made.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
             match self.sync_dir(parent) {
-                // One may make names in a directory that one may not open.
+                // Permissions can allow creating entries in a directory without allowing it to be opened for a sync.
                 Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}
                 outcome => outcome?,
             }
@@ -114,7 +114,7 @@ impl File for RealFile {
         let len = buf.len();
         match rustix::io::preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], offset, ReadWriteFlags::NOWAIT) {
             Ok(n) => Ok(n == len),
-            // Not in the kernel's cache; or a kernel or file system that can't tell.
+            // The data is not in the page cache, or the kernel or file system does not support `RWF_NOWAIT`.
             Err(Errno::AGAIN | Errno::INTR | Errno::OPNOTSUPP | Errno::NOSYS | Errno::INVAL) => Ok(false),
             Err(e) => Err(e.into()),
         }
@@ -141,14 +141,14 @@ impl File for RealFile {
     }
 
     fn allocate(&self, len: u64) -> io::Result<()> {
-        // Before the first hole all is reserved; xfs would want as much room once more. (An empty file has no hole.)
+        // Start at the first hole, because xfs requires free space even for ranges that are already allocated. The seek fails on an empty file, which has no hole.
         let from = rustix::fs::seek(&self.0, SeekFrom::Hole(0)).unwrap_or(0);
         if from >= len {
             return Ok(());
         }
         match unless_interrupted(|| rustix::fs::fallocate(&self.0, FallocateFlags::empty(), from, len - from)) {
             Ok(()) => Ok(()),
-            // As etcd: a file system that can't, or that signals always come between.
+            // Like Go etcd, fall back to extending the file if `fallocate` is unsupported or keeps being interrupted.
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) if self.len()? < len => self.set_len(len),
             Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::INTR) => Ok(()),
             Err(e) => Err(e.into()),
@@ -164,7 +164,7 @@ impl File for RealFile {
     }
 
     fn write_zeros(&self, offset: u64, len: u64) -> io::Result<()> {
-        // Linux caches a write in folios as large as it is, and each later write and sync walks all blocks of its folio.
+        // Write in small chunks, because Linux sizes page cache folios to the write, and each later write or sync walks all blocks of its folio.
         static ZEROS: [u8; 16 << 10] = [0; _];
         let end = offset + len;
         let piece = |at: u64| &ZEROS[..(end - at).min(ZEROS.len() as u64) as usize];
@@ -172,7 +172,7 @@ impl File for RealFile {
     }
 
     fn evict(&self) {
-        // Advice: whether it is taken the kernel does not tell, and a folio that is dirty in part stays whole.
+        // Best effort: the kernel does not report whether it evicted anything, and it keeps partially dirty folios.
         let _ = rustix::fs::fadvise(&self.0, 0, None, Advice::DontNeed);
     }
 
@@ -192,7 +192,7 @@ impl File for RealFile {
     }
 }
 
-/// Tries that signals may interrupt: a profile of processors sends a hundred a second, and some file systems give up then.
+/// Maximum number of attempts for a system call that fails with `EINTR`. CPU profiling sends 100 signals per second, and some file systems abort the call on each one.
 const TRIES: usize = 100;
 
 fn unless_interrupted(mut call: impl FnMut() -> rustix::io::Result<()>) -> rustix::io::Result<()> {
@@ -208,14 +208,12 @@ fn flock(file: &fs::File, operation: FlockOperation) -> io::Result<bool> {
     }
 }
 
-/// Whether nobody else has the file open, which is open for writing here: neither this process nor another of this machine
-/// (hosts that share a folder with a virtual machine are not seen).
+/// Returns whether `file`, which must be open for writing, is the only open handle to the file in any process on this machine. Handles on a host that shares the directory with this virtual machine are not detected.
 ///
 /// # Errors
-/// The file system can't tell (it has no leases).
+/// Fails if the file system does not support file leases.
 pub fn is_only_user(file: &fs::File) -> io::Result<bool> {
-    // A write lease is given to who is alone with a file. Whoever opens it before the lease ends, a microsecond later, has
-    // its holder sent a signal: one that is ignored, not SIGIO, which ends the process.
+    // Linux grants a write lease only if no other handle is open. If the file is opened during the brief lease, the kernel signals this process. Request SIGURG, which is ignored, because the default SIGIO would terminate the process.
     with_number(file, F_SETSIG, libc::SIGURG)?;
     match with_number(file, libc::F_SETLEASE, libc::F_WRLCK) {
         Ok(()) => with_number(file, libc::F_SETLEASE, libc::F_UNLCK).map(|()| true),
@@ -224,10 +222,10 @@ pub fn is_only_user(file: &fs::File) -> io::Result<bool> {
     }
 }
 
-/// Linux's, on all its processors (`asm-generic/fcntl.h`); the crate libc has it for some.
+/// Value from Linux's `asm-generic/fcntl.h`, the same on all architectures. The `libc` crate defines it only for some targets.
 const F_SETSIG: libc::c_int = 10;
 
-/// A call of `fcntl` that takes a plain number.
+/// Calls `fcntl` with an integer argument.
 fn with_number(file: &fs::File, call: libc::c_int, number: libc::c_int) -> io::Result<()> {
     // SAFETY: the descriptor is open for the call's duration (borrowed from `file`), and no pointer is passed.
     match unsafe { libc::fcntl(file.as_raw_fd(), call, number) } {
@@ -236,8 +234,7 @@ fn with_number(file: &fs::File, call: libc::c_int, number: libc::c_int) -> io::R
     }
 }
 
-/// Go's fileutil locks WAL segments with open-file-description locks, which rustix has no call for. Some sandboxes' kernels lack
-/// them; there it uses `flock`, and so do we.
+/// Sets or releases an open file description lock, which Go etcd's `fileutil` uses for WAL segments and `rustix` does not wrap. Like Go etcd, falls back to `flock` on kernels without such locks, as in some sandboxes.
 fn ofd_lock(file: &fs::File, kind: libc::c_int) -> io::Result<bool> {
     let lock = libc::flock {
         l_type: kind as libc::c_short,
@@ -246,8 +243,7 @@ fn ofd_lock(file: &fs::File, kind: libc::c_int) -> io::Result<bool> {
         l_len: 0,
         l_pid: 0,
     };
-    // SAFETY: the descriptor is open for the call's duration (borrowed from `file`), and `lock` is a valid,
-    // initialised struct flock that the kernel only reads for F_OFD_SETLK.
+    // SAFETY: the descriptor is open for the call's duration (borrowed from `file`), and `lock` is a valid, initialized `struct flock` that the kernel only reads for `F_OFD_SETLK`.
     let outcome = unsafe { libc::fcntl(file.as_raw_fd(), libc::F_OFD_SETLK, &raw const lock) };
     if outcome == 0 {
         return Ok(true);

@@ -1,8 +1,6 @@
-//! A disk in memory that knows what a crash may lose.
+//! An in-memory disk that simulates data loss in a crash.
 //!
-//! A file has content as the process sees it and content as the platter has it; a directory has names as the process
-//! sees them and names that were synced. [`SimDisk::reboot`] decides by [`Crash`] what of the difference survives.
-//! Every mutating operation is counted, so a test can crash at each one. Same seed, same outcome.
+//! File contents and directory entries each have two versions: the one visible to the process and the one that was synced. [`SimDisk::reboot`] uses a [`Crash`] mode to decide which unsynced changes survive. Mutating operations are counted, so a test can crash at each of them. Results are deterministic for a given seed.
 
 use crate::{Disk, File, LockKind, Metadata, OpenOptions, SharedDisk};
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,49 +9,48 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 const SECTOR: usize = 512;
-/// What a read of a bad one answers.
+/// Error message of a read that hits an injected bad sector.
 pub const BAD_SECTOR: &str = "injected read failure";
-/// What the kernel writes at once.
+/// Size of a kernel page, the unit of writeback, in bytes.
 const PAGE: usize = 4096;
 
-/// How the simulated disk is made.
+/// Configuration of a simulated disk.
 #[derive(Clone, Copy, Debug)]
 pub struct SimOptions {
     pub seed: u64,
-    /// Bytes that all files together may hold.
+    /// Maximum total size of all files, in bytes.
     pub capacity: u64,
 }
 
-/// What survives a reboot.
+/// Selects which unsynced changes survive a simulated reboot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Crash {
-    /// Everything not synced is gone.
+    /// All unsynced changes are lost.
     Lose,
-    /// Each unsynced sector, length and name survives by the toss of a coin.
+    /// Each unsynced sector, file length and directory entry is kept or lost at random.
     Random,
-    /// The process was killed; the machine went on.
+    /// All changes are kept, as when the process is killed but the machine keeps running.
     Keep,
 }
 
 /// A failure to inject.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// The sync after so many others fails, once. What it should have written counts as clean from then on, as with Linux: the
-    /// process reads it, and no later sync writes it.
+    /// Fails one sync after `after` successful ones. As on Linux, the unwritten pages are then marked clean: reads still return the new data, but later syncs do not persist it.
     Sync { after: u64 },
-    /// The write after so many others fails, once.
+    /// Fails one write after `after` successful ones.
     Write { after: u64 },
-    /// The write after so many others finds the disk full, once: also where space was reserved, as with btrfs and zfs.
+    /// Fails one write with `StorageFull` after `after` successful ones, even in preallocated space, as btrfs and zfs can.
     FullWrite { after: u64 },
     /// Reads of this file that cover the offset fail.
     Read { path: PathBuf, offset: u64 },
-    /// Nothing can be read at once: the kernel's cache is empty.
+    /// Simulates an empty page cache: every non-blocking read returns `false`.
     Cold,
-    /// Advice to evict a file is taken: what a failed sync has stranded is gone then.
+    /// Makes `File::evict` take effect, which discards cached data that a failed sync did not persist.
     Evict,
-    /// Only so many further bytes can be written into new space.
+    /// Limits the remaining free space to this many bytes.
     Full(u64),
-    /// No further failures; a pending crash is called off.
+    /// Clears all injected faults and cancels a scheduled crash.
     Heal,
 }
 
@@ -61,7 +58,7 @@ pub enum Fault {
 struct Inode {
     now: Vec<u8>,
     synced: Vec<u8>,
-    /// Pages that a failed sync should have written.
+    /// Pages that a failed sync marked clean without persisting them.
     forgotten: BTreeSet<usize>,
     mode: u32,
     ofd: Option<u64>,
@@ -79,7 +76,7 @@ enum Node {
 struct State {
     names: BTreeMap<PathBuf, Node>,
     synced_names: BTreeMap<PathBuf, Node>,
-    /// Files renamed within a directory since it was synced, from and to: a crash undoes both halves or none.
+    /// Unsynced `(from, to)` renames of files within a directory. A crash undoes each rename completely or not at all.
     renamed: Vec<(PathBuf, PathBuf)>,
     inodes: BTreeMap<u64, Inode>,
     next_inode: u64,
@@ -99,7 +96,7 @@ struct State {
     random: u64,
 }
 
-/// The disk. Clones share it.
+/// A simulated in-memory disk. Clones share the same state.
 #[derive(Clone, Debug)]
 pub struct SimDisk(Arc<Mutex<State>>);
 
@@ -134,15 +131,15 @@ impl SimDisk {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("no panic happens under this lock")
+        self.0.lock().expect("simulated disk mutex poisoned")
     }
 
-    /// Mutating operations so far.
+    /// Returns the number of mutating operations so far.
     pub fn operations(&self) -> u64 {
         self.state().operations
     }
 
-    /// After `n` further mutating operations every operation fails, until [`SimDisk::reboot`].
+    /// Schedules a crash: after `n` more mutating operations, every operation fails until [`SimDisk::reboot`].
     pub fn crash_after(&self, n: u64) {
         let mut state = self.state();
         state.crash_at = Some(state.operations + n);
@@ -156,7 +153,7 @@ impl SimDisk {
         self.state().crashed
     }
 
-    /// The machine comes back. Handles of before are dead, locks are gone.
+    /// Simulates a restart after a crash. Invalidates all open handles and releases their locks.
     pub fn reboot(&self, crash: Crash) {
         self.state().reboot(crash);
     }
@@ -184,7 +181,7 @@ impl SimDisk {
         }
     }
 
-    /// Flips bits of one byte, in memory and on the platter. False when there is no such byte.
+    /// XORs one byte in both the cached and the synced contents of a file. Returns `false` if the byte does not exist.
     pub fn corrupt(&self, path: &Path, offset: u64, xor: u8) -> bool {
         let mut s = self.state();
         let Some(Node::File(id)) = s.names.get(path).copied() else { return false };
@@ -198,7 +195,7 @@ impl SimDisk {
         at < inode.now.len()
     }
 
-    /// The file as the process sees it.
+    /// Returns the contents of a file, including unsynced writes.
     pub fn read_whole(&self, path: &Path) -> Option<Vec<u8>> {
         let s = self.state();
         match s.names.get(path)? {
@@ -207,8 +204,7 @@ impl SimDisk {
         }
     }
 
-    /// Offset of the first byte that a failed sync has stranded: the process reads it, the platter has another, and no sync will
-    /// change that until it is written again.
+    /// Returns the offset of the first byte whose write was lost by a failed sync. Reads return the new value, but the disk keeps the old one, regardless of later syncs, until the page is written again.
     pub fn stranded(&self, path: &Path) -> Option<u64> {
         let s = self.state();
         let Node::File(id) = s.names.get(path)? else { return None };
@@ -217,19 +213,19 @@ impl SimDisk {
         bytes.find(|at| now[*at] != synced.get(*at).copied().unwrap_or(0)).map(|at| at as u64)
     }
 
-    /// Paths of all files.
+    /// Returns the paths of all files.
     pub fn list(&self) -> Vec<PathBuf> {
         self.state().names.iter().filter(|(_, n)| **n != Node::Dir).map(|(p, _)| p.clone()).collect()
     }
 }
 
-/// The pages that hold these bytes.
+/// Returns the range of pages that covers a byte range.
 fn pages(bytes: std::ops::Range<usize>) -> std::ops::Range<usize> {
     bytes.start / PAGE..bytes.end.div_ceil(PAGE)
 }
 
 impl Inode {
-    /// The bytes are others now.
+    /// Marks the pages that cover `bytes` dirty, so that the next sync persists them.
     fn touched(&mut self, bytes: std::ops::Range<usize>) {
         let touched = pages(bytes);
         self.forgotten.retain(|page| !touched.contains(page));
@@ -270,9 +266,9 @@ fn not_found(path: &Path) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("{}: no such file or directory", path.display()))
 }
 
-/// A name whose directory is gone can't be reached.
+/// Removes entries whose parent directory no longer exists.
 fn drop_unreachable(names: &mut BTreeMap<PathBuf, Node>) {
-    // Parents sort before what they hold.
+    // One pass is enough because parents sort before their children.
     let mut dirs = BTreeSet::new();
     names.retain(|path, node| {
         let reachable = path.parent().is_none_or(|p| dirs.contains(p));
@@ -297,7 +293,7 @@ impl State {
         named.map(|i| i.now.len() as u64).sum()
     }
 
-    /// Counts a mutating operation; fails when the crash is due.
+    /// Counts a mutating operation. Fails once the scheduled crash point is reached.
     fn mutate(&mut self) -> io::Result<()> {
         if self.crashed {
             return Err(crashed());
@@ -354,7 +350,7 @@ impl State {
             inode.flock_exclusive = None;
             inode.flock_shared.clear();
         }
-        // A process that ended leaves renames as undone as they were.
+        // If only the process exited, unsynced renames stay unsynced.
         if crash != Crash::Keep {
             self.synced_names = self.names.clone();
             self.renamed.clear();
@@ -398,7 +394,7 @@ impl State {
         }
     }
 
-    /// Renames of durable names that are not durable themselves, and after which neither name was used again.
+    /// Returns the unsynced renames whose source was durable and whose source and target names have not been reused since.
     fn moves(&self) -> Vec<(PathBuf, PathBuf)> {
         let is_move = |(from, to): &&(PathBuf, PathBuf)| {
             let moved = self.synced_names.get(from);
@@ -408,7 +404,7 @@ impl State {
         self.renamed.iter().filter(is_move).cloned().collect()
     }
 
-    /// Each differing sector survives or not; so does a changed length.
+    /// Simulates torn writes by randomly keeping or discarding each unsynced sector and an unsynced length change.
     fn tear(&mut self, id: u64) {
         let Some(inode) = self.inodes.get(&id).cloned() else { return };
         if inode.now == inode.synced {
@@ -518,7 +514,7 @@ impl Disk for SimDisk {
                 s.names.insert(moved, node);
             }
         }
-        // A directory's own content moves with it, synced or not: ext4 journals the one name that changed.
+        // A directory's entries, synced or not, move with it, because ext4 journals only the renamed entry.
         if node == Node::Dir {
             let inside: Vec<PathBuf> =
                 s.synced_names.keys().filter(|p| p.starts_with(from) && *p != from).cloned().collect();
@@ -570,7 +566,7 @@ impl Disk for SimDisk {
         s.synced_names.retain(|p, _| !inside(p));
         let names: Vec<_> = s.names.iter().filter(|(p, _)| inside(p)).map(|(p, n)| (p.clone(), *n)).collect();
         s.synced_names.extend(names);
-        // The directory itself is durable with its parents in every file system that etcd runs on.
+        // On every file system that etcd runs on, syncing a directory also makes it and its ancestors durable.
         for dir in path.ancestors() {
             s.synced_names.insert(dir.to_path_buf(), Node::Dir);
         }
@@ -600,7 +596,7 @@ impl SimFile {
         s.look()?;
         match s.generation == self.generation {
             true => Ok(s),
-            false => Err(io::Error::other("the handle is from before the crash")),
+            false => Err(io::Error::other("stale file handle: opened before the simulated crash")),
         }
     }
 
@@ -640,7 +636,7 @@ impl File for SimFile {
     }
 
     fn read_at_once(&self, buf: &mut [u8], offset: u64) -> io::Result<bool> {
-        // A third of the sectors is never in memory, the same ones in every run.
+        // Treat every third sector as absent from the page cache, so that misses are deterministic.
         let there = !self.state()?.cold && !(offset / SECTOR as u64).is_multiple_of(3);
         Ok(there && self.read_at(buf, offset)? == buf.len())
     }
@@ -804,7 +800,7 @@ mod tests {
         sim.reboot(Crash::Lose);
         assert_eq!(sim.read_whole(path).unwrap(), b"one");
         assert!(sim.read_whole(Path::new("/d/g")).is_none());
-        assert!(file.len().is_err(), "old handles are dead");
+        assert!(file.len().is_err(), "a reboot must invalidate open handles");
     }
 
     #[test]
@@ -825,15 +821,15 @@ mod tests {
         sim.reboot(Crash::Lose);
         assert_eq!(sim.stranded(path), None);
         let there = sim.read_whole(path).unwrap();
-        assert_eq!([0, PAGE, PAGE + 1, 2 * PAGE].map(|at| there[at]), [1, 3, 2, 1], "a touched page is written whole");
+        assert_eq!([0, PAGE, PAGE + 1, 2 * PAGE].map(|at| there[at]), [1, 3, 2, 1], "a page that is dirtied again must be persisted in full");
     }
 
-    /// The journals of ext4, xfs, btrfs and zfs hold a rename as one change.
+    /// ext4, xfs, btrfs and zfs all commit a rename as one atomic change.
     #[test]
     fn a_crash_undoes_a_rename_as_a_whole_or_not_at_all() {
         let whole = [(None, b"new".to_vec()), (Some(b"new".to_vec()), b"old".to_vec())];
         assert_eq!(outcomes_of_a_rename(false), whole);
-        // Also when the process had ended before, and the machine went on.
+        // The rename is also atomic if the process exited before the machine crashed.
         assert_eq!(outcomes_of_a_rename(true), whole);
     }
 

@@ -1,4 +1,4 @@
-//! Writes what is generated from the table of settings; with `--check` only says what is stale. For `xtask docs`.
+//! Regenerates the documents that are derived from the flag table, for `xtask docs`. With `--check`, only reports stale files.
 
 use etcd::config::documents::DOCUMENTS;
 use std::path::Path;

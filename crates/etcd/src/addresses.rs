@@ -1,4 +1,4 @@
-//! Addresses as Go's `net` and `net/url` take them apart: the proxies' flags are read so.
+//! Address parsing and network error messages that match Go's `net` and `net/url`, for the gateway and the gRPC proxy.
 
 use std::io;
 use std::net::{IpAddr, ToSocketAddrs as _};
@@ -16,10 +16,10 @@ pub fn host_of(endpoint: &str) -> Option<String> {
     split_host_port(&without_scheme(endpoint)).map(|(host, _)| host.to_owned())
 }
 
-/// The addresses of a host (Go `net.LookupHost`).
+/// Resolves a host name to its IP addresses, like Go's `net.LookupHost`.
 ///
 /// # Errors
-/// There is no such host. An empty name is none.
+/// Fails if the name is empty or cannot be resolved.
 pub fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
     if host.is_empty() {
         return Err(io::Error::other("no such host"));
@@ -27,7 +27,7 @@ pub fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
     Ok((go::resolvable(host), 0).to_socket_addrs()?.map(|address| address.ip()).collect())
 }
 
-/// Why an address can't be listened at, in Go's words.
+/// Formats a failure to listen on `address` the way Go's `net` package does.
 pub fn listen_text(address: &str, e: &io::Error) -> String {
     let why = match e.kind() {
         io::ErrorKind::AddrInUse => "bind: address already in use".to_owned(),
@@ -38,7 +38,7 @@ pub fn listen_text(address: &str, e: &io::Error) -> String {
     format!("listen tcp {address}: {why}")
 }
 
-/// Why an address can't be dialled, in Go's words.
+/// Formats a failure to connect to `address` the way Go's `net` package does.
 pub fn dial_text(address: &str, e: &io::Error) -> String {
     let why = match e.kind() {
         io::ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),

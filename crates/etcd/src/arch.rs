@@ -1,11 +1,11 @@
-//! Processors: by the names that Go has for them, and which of them etcd is supported on.
+//! Go's names for CPU architectures, and the startup check that the architecture is supported.
 
 use crate::logging::{Level, Note};
 
-/// Where etcd runs without being told to (etcd `checkSupportArch`).
+/// Architectures on which etcd runs without `ETCD_UNSUPPORTED_ARCH` (etcd `checkSupportArch`).
 const SUPPORTED: [&str; 4] = ["amd64", "arm64", "ppc64le", "s390x"];
 
-/// This machine's kind, as Go names it.
+/// Returns the architecture of this binary as a `GOARCH` value.
 pub fn here() -> &'static str {
     go_name(std::env::consts::ARCH, cfg!(target_endian = "little"))
 }
@@ -22,10 +22,10 @@ fn go_name(arch: &'static str, little_endian: bool) -> &'static str {
     }
 }
 
-/// Whether etcd runs on `arch`: at once, with a word about it where `ETCD_UNSUPPORTED_ARCH` says so, or not.
+/// Checks that etcd may run on `arch`, given the value of `ETCD_UNSUPPORTED_ARCH`. Returns a log record if the architecture is allowed only because of that variable.
 ///
 /// # Errors
-/// The line that tells why not.
+/// Returns the record to log if the architecture is unsupported and the variable does not name it.
 pub fn check(arch: &str, variable: Option<&str>) -> Result<Option<Note>, Note> {
     if SUPPORTED.contains(&arch) {
         return Ok(None);

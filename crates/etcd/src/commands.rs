@@ -1,8 +1,8 @@
-//! Sub-commands of `etcd`, read by cobra's rules: the server itself has Go's `flag`.
+//! Subcommands of `etcd`. They are parsed with cobra's syntax, whereas the server's flags follow Go's `flag` package.
 
 use cobra::{Command, Program, Repeats};
 
-/// What runs where the first word is one of its commands.
+/// The command tree that is used when the first argument names a subcommand.
 pub static PROGRAM: Program = Program {
     root: Command {
         usage: "etcd",

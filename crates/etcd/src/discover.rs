@@ -1,5 +1,4 @@
-//! `--discovery-srv` of the proxies: the endpoints that DNS names ([`Resolver::client_endpoints`]), as far as they show a
-//! certificate for the domain or `--insecure-discovery` spares them that (etcd `etcdmain.discoverEndpoints`).
+//! DNS SRV discovery for the gateway and the gRPC proxy (etcd `etcdmain.discoverEndpoints`). Endpoints from [`Resolver::client_endpoints`] must present a certificate for the domain, unless `--insecure-discovery` is set.
 
 use crate::addresses::dial_text;
 use crate::logging::{Level, Note};
@@ -7,26 +6,26 @@ use client::dns::{Found, Resolver};
 use std::time::Duration;
 use tokio::net::TcpStream;
 
-/// For one endpoint to show its certificate (etcd has the same).
+/// Timeout for connecting to one endpoint and verifying its certificate, as in Go etcd.
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Where to look, and what is asked of what is found.
+/// Settings for discovering endpoints through DNS SRV records.
 #[derive(Clone, Debug, Default)]
 pub struct Wanted {
-    /// `--discovery-srv`; empty: nothing is looked up.
+    /// Domain to query (`--discovery-srv`). Empty disables discovery.
     pub domain: String,
-    /// `--discovery-srv-name`.
+    /// Suffix of the SRV service name (`--discovery-srv-name`).
     pub service: String,
-    /// Endpoints need not show a certificate for the domain.
+    /// Whether to accept endpoints without verifying their certificates.
     pub insecure: bool,
-    /// Who signed those certificates; empty: the operating system's authorities.
+    /// CA file for verifying endpoints. Empty uses the system's root CAs.
     pub trusted_ca: String,
 }
 
-/// The endpoints that DNS names, without those that can't be trusted.
+/// Returns the endpoints in the SRV records, excluding those that fail TLS validation.
 ///
 /// # Errors
-/// Go's text: DNS names none.
+/// Returns Go's message if the lookup finds no records.
 pub async fn endpoints(wanted: &Wanted, resolver: &Resolver) -> Result<Vec<Found>, String> {
     if wanted.domain.is_empty() {
         return Ok(Vec::new());
@@ -55,7 +54,7 @@ pub async fn endpoints(wanted: &Wanted, resolver: &Resolver) -> Result<Vec<Found
     Ok(trusted)
 }
 
-/// Those that show a certificate for the domain, and why the others don't count.
+/// Returns the endpoints that present a valid certificate for the domain, and an error for each of the others.
 async fn validated(wanted: &Wanted, found: &[Found]) -> (Vec<Found>, Vec<String>) {
     let settings = tls::Settings {
         trusted_ca: wanted.trusted_ca.clone(),

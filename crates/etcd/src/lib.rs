@@ -14,7 +14,7 @@ mod proxy;
 pub mod signals;
 mod systemd;
 
-/// Ways to what reads bytes from outside, for the fuzzer.
+/// Parsers of untrusted input, exported for the fuzz targets.
 #[doc(hidden)]
 pub mod decoders {
     pub use super::addresses::host_of;

@@ -1,4 +1,4 @@
-//! Listening as Go's programs do.
+//! TCP listeners with the same socket options and address handling as Go's `net.Listen`.
 
 use rustix::net::sockopt;
 use std::io;
@@ -6,17 +6,17 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpSocket};
 
-/// Connections that the kernel may hold until they are accepted.
+/// Maximum number of connections that the kernel queues before they are accepted.
 pub const BACKLOG: u32 = 4096;
-/// Of connections that are silent: whether somebody is still there (etcd has the same), and how often that is asked again.
+/// Idle time before the first TCP keepalive probe, as in Go etcd.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(30);
+/// Interval between TCP keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// A socket that is bound and does not listen: whoever connects is refused. An address that stands for all of them, `0.0.0.0`, too,
-/// stands for those of IPv6 as well (Go's `favoriteAddrFamily`), unless the kernel has none.
+/// Binds a socket without listening, so connection attempts are still refused. Any wildcard address, including `0.0.0.0`, binds both IPv4 and IPv6 if the kernel supports IPv6 (Go's `favoriteAddrFamily`).
 ///
 /// # Errors
-/// The kernel's.
+/// Returns the OS error from creating, configuring or binding the socket.
 pub fn bind(mut address: SocketAddr, reuse_port: bool) -> io::Result<TcpSocket> {
     let ip = address.ip();
     let (socket, ip) = match TcpSocket::new_v6() {
@@ -29,25 +29,25 @@ pub fn bind(mut address: SocketAddr, reuse_port: bool) -> io::Result<TcpSocket> 
         _ if ip.is_unspecified() => (TcpSocket::new_v4()?, IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
         _ => (TcpSocket::new_v4()?, ip),
     };
-    // Go's listeners always have it, with --socket-reuse-address or without: a restart must not wait for TIME_WAIT.
+    // Go always sets `SO_REUSEADDR`, regardless of `--socket-reuse-address`, so that a restart need not wait for `TIME_WAIT`.
     socket.set_reuseaddr(true)?;
     if reuse_port {
         socket.set_reuseport(true)?;
     }
-    // The connections inherit it.
+    // Accepted connections inherit the keepalive options.
     sockopt::set_socket_keepalive(&socket, true)?;
     sockopt::set_tcp_keepidle(&socket, KEEPALIVE_IDLE)?;
     sockopt::set_tcp_keepintvl(&socket, KEEPALIVE_INTERVAL)?;
-    // This keeps the zone of an IPv6 address.
+    // `set_ip` preserves the zone of an IPv6 address.
     address.set_ip(ip);
     socket.bind(address)?;
     Ok(socket)
 }
 
-/// Listens at a host: at one address of a name, of IPv4 if it has any; without a host at all.
+/// Listens on one address of `host`, preferring IPv4. An empty host means all interfaces.
 ///
 /// # Errors
-/// The name has no address, or the kernel's.
+/// Fails if the host cannot be resolved or the address cannot be bound.
 pub async fn listen(host: &str, port: u16) -> io::Result<TcpListener> {
     let host = if host.is_empty() { "::" } else { go::resolvable(host) };
     let found: Vec<SocketAddr> = tokio::net::lookup_host((host, port)).await?.collect();

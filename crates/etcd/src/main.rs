@@ -14,7 +14,7 @@ use std::process::ExitCode;
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 const MISUSE: u8 = 2;
-/// How Go's runtime ends on a panic.
+/// Exit code after a panic, the same as the Go runtime's.
 const PANIC: i32 = 2;
 
 fn main() -> ExitCode {
@@ -26,13 +26,13 @@ fn main() -> ExitCode {
         cobra::tell(format!("etcd: cannot set signal handlers: {e}"));
         return ExitCode::FAILURE;
     }
-    // A variable that is not text can't be one of ours.
+    // Skip variables that are not UTF-8, because they cannot be etcd settings.
     let mut env: Vec<(String, String)> =
         std::env::vars_os().filter_map(|(k, v)| Some((k.into_string().ok()?, v.into_string().ok()?))).collect();
     let told = match check_arch(&mut env) {
         Ok(told) => told,
         Err(refused) => {
-            logging::start(&Settings::default()).expect("stderr needs no opening");
+            logging::start(&Settings::default()).expect("logging to stderr cannot fail to initialize");
             refused.log();
             return ExitCode::FAILURE;
         }
@@ -61,7 +61,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// `ETCD_UNSUPPORTED_ARCH` is no setting: where it means something it is gone from `env` afterwards.
+/// Checks that the CPU architecture is supported. Removes `ETCD_UNSUPPORTED_ARCH` from `env` if it was used, so that it is not reported as unrecognized.
 fn check_arch(env: &mut Vec<(String, String)>) -> Result<Option<Note>, Note> {
     let given = env.iter().position(|(name, _)| name == "ETCD_UNSUPPORTED_ARCH");
     let told = arch::check(arch::here(), given.map(|at| env[at].1.as_str()))?;
@@ -71,7 +71,7 @@ fn check_arch(env: &mut Vec<(String, String)>) -> Result<Option<Note>, Note> {
     Ok(told)
 }
 
-/// `ETCD_VERIFY` is no setting either. A value that means nothing stays, and is told of as an unknown variable.
+/// Parses `ETCD_VERIFY` and removes it from `env`. An invalid value is left in place, to be reported as an unrecognized variable.
 fn take_verify(env: &mut Vec<(String, String)>) -> Verify {
     let found = env.iter().enumerate().filter(|(_, (name, _))| name == Verify::VARIABLE);
     match found.into_iter().find_map(|(at, (_, value))| Some((at, Verify::parse(value)?))) {
@@ -83,7 +83,7 @@ fn take_verify(env: &mut Vec<(String, String)>) -> Verify {
     }
 }
 
-/// Prints to stdout. If its reader is gone, the process ends by SIGPIPE, as a Go program does.
+/// Prints to stdout. If the pipe is closed, the process is terminated by SIGPIPE, like a Go program.
 fn print(text: &str) -> ExitCode {
     if cobra::print(text).is_err() {
         cobra::tell("etcd: cannot write to standard output");
@@ -97,7 +97,7 @@ fn misuse(text: &str) -> ExitCode {
     ExitCode::from(MISUSE)
 }
 
-/// etcd's four lines, then ours.
+/// Returns the `--version` output: Go etcd's four lines, followed by the oxetcd version.
 fn version() -> String {
     let (os, arch) = (std::env::consts::OS, arch::here());
     format!(
@@ -116,8 +116,8 @@ fn run(loaded: Loaded, verify: Verify) -> ExitCode {
     }
     match failure {
         Some(Failure::Misuse(text)) => return misuse(&text),
-        // What is refused before there is a log, or because of it, is told on stderr.
-        Some(_) => logging::start(&Settings::default()).expect("stderr needs no opening"),
+        // The configured logger is not available, so report the error on stderr.
+        Some(_) => logging::start(&Settings::default()).expect("logging to stderr cannot fail to initialize"),
         None => failure = config::validate(&config, &mut notes).err().map(Failure::Verify),
     }
     std::panic::set_hook(Box::new(panicked));
@@ -128,7 +128,7 @@ fn run(loaded: Loaded, verify: Verify) -> ExitCode {
     Note::new(Level::Info, "Running: ").with("args", rpc::command_line()).log();
     match etcd::driver::run(&config, verify) {
         Ok(End::Signal(signal)) => leave(signal),
-        // Supervisors start again what failed; this one has no cluster to come back to.
+        // Exit successfully so that a supervisor does not restart a member that was removed from its cluster.
         Ok(End::Removed) => ExitCode::SUCCESS,
         Err(why) => {
             Note::new(Level::Fatal, "failed to start etcd").text("error", &why.to_string()).log();
@@ -137,10 +137,10 @@ fn run(loaded: Loaded, verify: Verify) -> ExitCode {
     }
 }
 
-/// A fault of the program's own, in whatever thread: it is told where all else is, and nothing goes on without that thread.
+/// Logs a panic from any thread and exits, because the server cannot run correctly without that thread.
 fn panicked(panic: &std::panic::PanicHookInfo<'_>) {
     let stack = std::backtrace::Backtrace::force_capture().to_string();
-    let note = Note::new(Level::Panic, "the server has a fault and ends; please report this with the log before it");
+    let note = Note::new(Level::Panic, "the server panicked and is exiting; please report this bug with the preceding log");
     note.text("error", &panic.to_string()).text("stacktrace", &stack).log();
     std::process::exit(PANIC);
 }
@@ -160,15 +160,14 @@ fn refuse(failure: Failure) -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// A shell, or a supervisor, shall see which signal ended the member; the first process of a container just ends. So does
-/// the build that counts what it runs (`xtask train`): ended by a signal, it would not write its counts.
+/// Re-raises the shutdown signal so that a shell or supervisor sees which signal stopped the member. PID 1 exits normally instead. So does the PGO-instrumented build (`xtask train`), which would otherwise not write its profile.
 fn leave(signal: i32) -> ExitCode {
     if std::process::id() != 1
-        // Not known to the compiler: the profile is of this function, too.
+        // `black_box` keeps the control flow the same in instrumented and optimized builds, so that the PGO profile matches.
         && std::hint::black_box(option_env!("OXETCD_BUILD_COUNTS")).is_none()
         && let Err(e) = signal_hook::low_level::emulate_default_handler(signal)
     {
-        cobra::tell(format!("etcd: cannot end by signal {signal}: {e}"));
+        cobra::tell(format!("etcd: failed to re-raise signal {signal}: {e}"));
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
@@ -179,25 +178,25 @@ mod tests {
     use super::*;
     use std::process::Command;
 
-    /// Set where the test is a process of its own, whose end another one watches.
+    /// Environment variable that is set when the test runs as a child process of itself.
     const INSIDE: &str = "OXETCD_TEST_INSIDE";
 
     #[test]
     fn a_fault_is_told_in_the_log_and_ends_the_process() {
         if std::env::var_os(INSIDE).is_some() {
-            logging::start(&Settings::default()).expect("stderr needs no opening");
+            logging::start(&Settings::default()).expect("logging to stderr cannot fail to initialize");
             std::panic::set_hook(Box::new(panicked));
-            // Not the thread that the process is about.
-            let outcome = std::thread::spawn(|| panic!("a planted fault")).join();
-            panic!("the process goes on: {outcome:?}");
+            // Panic on a background thread.
+            let outcome = std::thread::spawn(|| panic!("injected panic")).join();
+            panic!("process survived the panic: {outcome:?}");
         }
-        let test = std::env::current_exe().expect("this program has a path");
-        let name = "tests::a_fault_is_told_in_the_log_and_ends_the_process";
+        let test = std::env::current_exe().expect("failed to locate the test binary");
+        let name = "tests::panic_is_logged_and_exits_process";
         let mut child = Command::new(test);
-        let output = child.args([name, "--exact", "--nocapture"]).env(INSIDE, "1").output().expect("it runs");
+        let output = child.args([name, "--exact", "--nocapture"]).env(INSIDE, "1").output().expect("failed to run the child process");
         let said = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(PANIC), "{said}");
-        let line = said.lines().find(|line| line.starts_with("{\"level\":\"panic\"")).expect("a line of the log");
-        assert!(line.contains("a planted fault") && line.contains("\"stacktrace\":"), "{line}");
+        let line = said.lines().find(|line| line.starts_with("{\"level\":\"panic\"")).expect("no panic record was logged");
+        assert!(line.contains("injected panic") && line.contains("\"stacktrace\":"), "{line}");
     }
 }

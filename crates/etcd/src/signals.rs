@@ -1,13 +1,13 @@
-//! Signals as a Go program takes them; those that stop a member are the driver's, as soon as it serves.
+//! Signal handling that matches the Go runtime. The driver takes over SIGTERM and SIGINT once the member is serving.
 
 use rustix::process::Signal;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 
-/// How Go's runtime ends on SIGQUIT, and where it could not end by another signal.
+/// The Go runtime's exit code on SIGQUIT, and when another fatal signal fails to terminate the process.
 const QUIT: i32 = 2;
-/// What kills a process by default but not a Go program: its runtime takes these and does nothing.
+/// Signals that terminate a process by default, but that the Go runtime ignores.
 const UNHEEDED: [Signal; 9] = [
     Signal::USR1,
     Signal::USR2,
@@ -19,29 +19,29 @@ const UNHEEDED: [Signal; 9] = [
     Signal::XCPU,
     Signal::XFSZ,
 ];
-/// … and these. The three below them are the C library's.
+/// Real-time signals, which the Go runtime also ignores. The C library reserves 32 to 34.
 const REAL_TIME: std::ops::RangeInclusive<i32> = 35..=LAST;
 /// The highest real-time signal. valgrind and qemu reserve it, so a failure to handle it is ignored, as in Go's
 /// runtime (`sysSigaction`).
 const LAST: i32 = 64;
 
-/// Whether SIGTERM and SIGINT are for nobody else yet.
+/// Whether SIGTERM and SIGINT still exit immediately, because the driver has not installed its handlers yet.
 static UNATTENDED: LazyLock<Arc<AtomicBool>> = LazyLock::new(|| Arc::new(AtomicBool::new(true)));
 
-/// Sets the handlers of the whole process, for its whole life.
+/// Installs the process-wide signal handlers. They are never removed.
 ///
 /// # Errors
-/// The kernel's.
+/// Fails if the OS rejects a handler.
 pub fn take() -> io::Result<()> {
     for signal in UNHEEDED.into_iter().map(Signal::as_raw).chain(REAL_TIME) {
-        // A handler that sets what nobody reads.
+        // The flag is never read, so this handler ignores the signal.
         match signal_hook::flag::register(signal, Arc::new(AtomicBool::new(false))) {
             Err(e) if signal == LAST && e.kind() == io::ErrorKind::InvalidInput => {}
             outcome => outcome.map(drop)?,
         }
     }
     signal_hook::flag::register_conditional_shutdown(Signal::QUIT.as_raw(), QUIT, Arc::new(AtomicBool::new(true)))?;
-    // A container's first process gets no signal that it has no handler for: it could only be killed.
+    // PID 1 receives only signals that it handles. Without these handlers, only SIGKILL could stop the container.
     if std::process::id() == 1 {
         for signal in [Signal::TERM, Signal::INT] {
             signal_hook::flag::register_conditional_shutdown(signal.as_raw(), QUIT, UNATTENDED.clone())?;
@@ -50,7 +50,7 @@ pub fn take() -> io::Result<()> {
     Ok(())
 }
 
-/// From now on somebody else ends the process when it is told to.
+/// Disables the immediate exit on SIGTERM and SIGINT, so that the caller can shut down gracefully.
 pub fn attend() {
     UNATTENDED.store(false, Ordering::Release);
 }

@@ -1,4 +1,4 @@
-//! systemd is told that the program serves (`sd_notify`).
+//! Readiness notification for systemd (`sd_notify`).
 
 use std::ffi::OsStr;
 use std::io;
@@ -6,10 +6,10 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// Sends `READY=1` to the socket that `NOTIFY_SOCKET` names; without one there is nobody to tell.
+/// Sends `READY=1` to `NOTIFY_SOCKET`. Does nothing if the variable is unset.
 ///
 /// # Errors
-/// The socket is not there, or takes nothing.
+/// Fails if the socket does not exist or rejects the datagram.
 pub fn ready() -> io::Result<()> {
     match std::env::var_os("NOTIFY_SOCKET").filter(|socket| !socket.is_empty()) {
         Some(socket) => notify(&socket),
@@ -17,7 +17,7 @@ pub fn ready() -> io::Result<()> {
     }
 }
 
-/// `@name` is a socket without a file, in the kernel's abstract names.
+/// Sends `READY=1` to a Unix socket. A leading `@` selects the abstract namespace.
 fn notify(socket: &OsStr) -> io::Result<()> {
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
@@ -26,7 +26,7 @@ fn notify(socket: &OsStr) -> io::Result<()> {
     UnixDatagram::unbound()?.send_to_addr(b"READY=1", &address).map(drop)
 }
 
-/// The same for the proxies, with the lines that Go's log there.
+/// Notifies systemd that the gateway or gRPC proxy is ready, with Go etcd's log messages.
 pub fn notify_init() {
     tracing::info!("notifying init daemon");
     match ready() {

@@ -1,5 +1,4 @@
-//! The built binary, driven through its failpoints as etcd's robustness tests drive Go etcd's: over gofail's HTTP, or by
-//! environment. What was acknowledged before the process ended must be there when it comes back.
+//! Drives the `etcd` binary through its failpoints, using gofail's HTTP API and environment variables as etcd's robustness tests do. Writes acknowledged before a crash must survive the restart.
 
 use api::pb::etcdserverpb as pb;
 use failpoint::{Kind, POINTS};
@@ -20,12 +19,12 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstCodec;
 
-/// How long a start, an answer or an end may take.
+/// Timeout for a member to start, respond or exit.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// A Go program that panicked ends with it.
+/// Exit code of a Go program that panicked.
 const PANIC_CODE: i32 = 2;
 
-/// A folder that goes when the test ends.
+/// A temporary directory that is removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -33,7 +32,7 @@ impl Folder {
         Folder::below(&std::env::temp_dir(), name)
     }
 
-    /// For several members: one disk that stalls for an election timeout would change their leader.
+    /// Creates the directory on tmpfs if possible, because a disk stall longer than the election timeout would change the leader.
     fn for_cluster(name: &str) -> Folder {
         let memory = Path::new("/dev/shm");
         if memory.is_dir() { Folder::below(memory, name) } else { Folder::new(name) }
@@ -42,7 +41,7 @@ impl Folder {
     fn below(place: &Path, name: &str) -> Folder {
         let path = place.join(format!("oxetcd-fail-{name}-{}", std::process::id()));
         drop(std::fs::remove_dir_all(&path));
-        std::fs::create_dir_all(&path).expect("the temporary folder is writable");
+        std::fs::create_dir_all(&path).expect("failed to create the temporary directory");
         Folder(path)
     }
 }
@@ -53,7 +52,7 @@ impl Drop for Folder {
     }
 }
 
-/// A member as a process; killed when dropped.
+/// A member running as a child process, killed on drop.
 struct Member {
     child: Child,
     lines: Receiver<String>,
@@ -85,14 +84,14 @@ impl Member {
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()
-            .expect("the binary runs");
-        let stderr = BufReader::new(child.stderr.take().expect("the pipe was asked for"));
+            .expect("failed to spawn etcd");
+        let stderr = BufReader::new(child.stderr.take().expect("stderr is piped"));
         let (out, lines) = channel();
         std::thread::spawn(move || stderr.lines().map_while(Result::ok).try_for_each(|line| out.send(line)));
         Member { child, lines, seen: Vec::new(), socket }
     }
 
-    /// A member that serves.
+    /// Starts a member and waits until it is ready to serve.
     fn start(folder: &Path) -> Member {
         Member::start_with(folder, &[])
     }
@@ -103,7 +102,7 @@ impl Member {
         member
     }
 
-    /// Waits for a line of its log.
+    /// Waits for a log line that contains `text` and returns it.
     fn line_with(&mut self, text: &str) -> String {
         if let Some(line) = self.seen.iter().find(|line| line.contains(text)) {
             return line.clone();
@@ -122,18 +121,18 @@ impl Member {
         }
     }
 
-    /// One request to the control server: code and body.
+    /// Sends a request to the failpoint HTTP server and returns the status code and body.
     fn control(&mut self, method: &str, path: &str, body: &str) -> (u16, String) {
         let line = self.line_with("failpoint: listening on ");
-        let address = line.rsplit(' ').next().expect("a line has a last word");
-        let mut stream = TcpStream::connect(address).expect("the control server listens");
+        let address = line.rsplit(' ').next().expect("log line ends with the address");
+        let mut stream = TcpStream::connect(address).expect("failed to connect to the failpoint server");
         let length = body.len();
         write!(stream, "{method} {path} HTTP/1.1\r\nHost: {address}\r\nContent-Length: {length}\r\n\r\n{body}")
-            .expect("the control server reads");
+            .expect("failed to send the request");
         let mut text = String::new();
-        stream.read_to_string(&mut text).expect("the control server answers");
-        let (head, body) = text.split_once("\r\n\r\n").expect("a head ends with an empty line");
-        let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("a status line");
+        stream.read_to_string(&mut text).expect("failed to read the response");
+        let (head, body) = text.split_once("\r\n\r\n").expect("response has no header terminator");
+        let code = head.split(' ').nth(1).and_then(|code| code.parse().ok()).expect("invalid status line");
         (code, body.to_owned())
     }
 
@@ -141,44 +140,44 @@ impl Member {
         assert_eq!(self.control("PUT", &format!("/{name}"), term), (204, String::new()), "{name}={term}");
     }
 
-    /// Waits for its end; answers how it ended and what it said last.
+    /// Waits for the process to exit and returns its status and last log line.
     fn end(&mut self, of: &str) -> (ExitStatus, String) {
         let until = Instant::now() + PATIENCE;
         while let Ok(line) = self.lines.recv_timeout(until.saturating_duration_since(Instant::now())) {
             self.seen.push(line);
         }
-        assert!(Instant::now() < until, "{of}: the member goes on:\n{}", self.seen.join("\n"));
-        let status = self.child.wait().expect("a child can be waited for");
+        assert!(Instant::now() < until, "{of}: the member did not exit:\n{}", self.seen.join("\n"));
+        let status = self.child.wait().expect("failed to wait for the child process");
         (status, self.seen.last().cloned().unwrap_or_default())
     }
 
     fn assert_panicked(&mut self, name: &str, package: &str) {
         let (status, last) = self.end(name);
         let panic = format!("panic: failpoint panic: {package}/{name}");
-        // Other threads may have said something behind it.
-        assert!(status.code() == Some(PANIC_CODE) && self.seen.contains(&panic), "{name}: {status}, at last {last}");
+        // Other threads may log after the panic message, so it need not be the last line.
+        assert!(status.code() == Some(PANIC_CODE) && self.seen.contains(&panic), "{name}: {status}, last log line: {last}");
     }
 
     async fn channel(&self) -> Channel {
         let endpoint =
-            Endpoint::from_shared(format!("unix://{}", self.socket.display())).expect("a path is an address");
-        endpoint.connect().await.expect("the member listens")
+            Endpoint::from_shared(format!("unix://{}", self.socket.display())).expect("invalid socket URL");
+        endpoint.connect().await.expect("failed to connect to the member")
     }
 }
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // Gone already, in most tests.
+        // Ignore errors, because in most tests the process has already exited.
         drop(self.child.kill());
         drop(self.child.wait());
     }
 }
 
-/// Carries the channels of all tests.
-static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("threads can be had"));
+/// The runtime that drives the gRPC channels of all tests.
+static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("failed to start the runtime"));
 
 fn wait<T>(work: impl Future<Output = T>) -> T {
-    RUNTIME.block_on(async { tokio::time::timeout(PATIENCE, work).await.expect("an answer in time") })
+    RUNTIME.block_on(async { tokio::time::timeout(PATIENCE, work).await.expect("operation timed out") })
 }
 
 async fn ready(channel: &Channel) -> Result<Grpc<Channel>, Status> {
@@ -188,10 +187,10 @@ async fn ready(channel: &Channel) -> Result<Grpc<Channel>, Status> {
 }
 
 fn path(method: &str) -> PathAndQuery {
-    format!("/etcdserverpb.{method}").parse().expect("a method's name fits in a path")
+    format!("/etcdserverpb.{method}").parse().expect("method name is not a valid URI path")
 }
 
-/// One call, sent once: the tests are to see what a member that ends says.
+/// Makes a unary RPC without retries, so that tests see the error from a crashing member.
 async fn call<Q, A>(channel: &Channel, method: &str, request: Q) -> Result<A, Status>
 where
     Q: Message + 'static,
@@ -202,7 +201,7 @@ where
     Ok(grpc.unary(Request::new(request), path(method), codec).await?.into_inner())
 }
 
-/// Opens a stream; the request side ends with `requests`.
+/// Opens a streaming RPC. The request side is closed when `requests` is exhausted.
 async fn open<Q, A>(
     channel: &Channel,
     method: &str,
@@ -224,25 +223,25 @@ async fn defragment(channel: &Channel) -> Result<pb::DefragmentResponse, Status>
 async fn put(channel: &Channel, key: &str) -> Result<i64, Status> {
     let request = pb::PutRequest { key: key.to_owned().into(), value: "v".into(), ..Default::default() };
     let response: pb::PutResponse = call(channel, "KV/Put", request).await?;
-    Ok(response.header.expect("a header").revision)
+    Ok(response.header.expect("response has no header").revision)
 }
 
 async fn keys(channel: &Channel) -> Vec<String> {
     list(channel, false).await
 }
 
-/// What this member has by now: learners serve no more.
+/// Lists all keys with a serializable read, the only kind that a learner serves.
 async fn keys_here(channel: &Channel) -> Vec<String> {
     list(channel, true).await
 }
 
 async fn list(channel: &Channel, serializable: bool) -> Vec<String> {
     let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), serializable, ..Default::default() };
-    let response: pb::RangeResponse = call(channel, "KV/Range", all).await.expect("reads work");
-    response.kvs.into_iter().map(|kv| String::from_utf8(kv.key.to_vec()).expect("our keys are text")).collect()
+    let response: pb::RangeResponse = call(channel, "KV/Range", all).await.expect("range failed");
+    response.kvs.into_iter().map(|kv| String::from_utf8(kv.key.to_vec()).expect("test keys are UTF-8")).collect()
 }
 
-/// Reaches every place that has a failpoint, unless the member ends before.
+/// Runs a workload that reaches the single-member failpoints, stopping at the first error.
 async fn everything(channel: &Channel) -> Result<(), Status> {
     let create = pb::WatchCreateRequest { key: "work".into(), ..Default::default() };
     let create = pb::watch_request::RequestUnion::CreateRequest(create);
@@ -281,15 +280,15 @@ fn a_panic_before_the_log_is_written_loses_that_put_and_nothing_else() {
     let folder = Folder::new("save");
     let mut member = Member::start(&folder.0);
     let channel = wait(member.channel());
-    wait(put(&channel, "before")).expect("a put is served");
+    wait(put(&channel, "before")).expect("put failed");
     member.arm("raftBeforeSave", "panic");
-    wait(put(&channel, "lost")).expect_err("the member ended before it could answer");
+    wait(put(&channel, "lost")).expect_err("the member must crash before responding");
     member.assert_panicked("raftBeforeSave", "go.etcd.io/etcd/server/v3/etcdserver");
 
     let member = Member::start(&folder.0);
     let channel = wait(member.channel());
     assert_eq!(wait(keys(&channel)), ["before"]);
-    wait(put(&channel, "after")).expect("a put is served");
+    wait(put(&channel, "after")).expect("put failed");
 }
 
 #[test]
@@ -302,13 +301,13 @@ fn what_was_acknowledged_survives_a_panic_at_every_place() {
         let mut member = Member::start(&folder.0);
         wait(async {
             let channel = member.channel().await;
-            put(&channel, "work").await.expect("a put is served");
-            put(&channel, point.name).await.expect("a put is served");
+            put(&channel, "work").await.expect("put failed");
+            put(&channel, point.name).await.expect("put failed");
             acknowledged.push(point.name.to_owned());
             acknowledged.sort_unstable();
             assert_eq!(keys(&channel).await, acknowledged);
             member.arm(point.name, "panic");
-            // How far it comes depends on the place.
+            // Ignore the result, because the request that fails depends on the failpoint.
             drop(everything(&channel).await);
         });
         member.assert_panicked(point.name, point.package);
@@ -317,7 +316,7 @@ fn what_was_acknowledged_survives_a_panic_at_every_place() {
     assert_eq!(wait(async { keys(&member.channel().await).await }), acknowledged);
 }
 
-/// What a member comes by that joins and gets the leader's database.
+/// Failpoints reached by a joining member that receives a database snapshot from the leader.
 const JOINING: [&str; 10] = [
     "snapDBRenameBeforeDirSync",
     "raftDropHeartbeat",
@@ -330,10 +329,10 @@ const JOINING: [&str; 10] = [
     "raftBeforeApplySnap",
     "raftAfterApplySnap",
 ];
-/// What a leader comes by when a follower forwards.
+/// Failpoints reached by the leader when a follower forwards a lease request.
 const FORWARDED: [&str; 2] = ["beforeServeHTTPLeaseRenew", "beforeLookupWhenForwardLeaseTimeToLive"];
 
-/// Flags of a member of two: itself and, named first, the one that is there already.
+/// Returns the flags for one member of a two-member cluster. The member named `first` bootstraps it, and the other joins.
 fn one_of_two(name: &str, own: &str, first: &str) -> Vec<String> {
     let cluster = if name == "first" { format!("first={first}") } else { format!("first={first},{name}={own}") };
     let state = if name == "first" { "new" } else { "existing" };
@@ -352,10 +351,10 @@ fn peer_url() -> String {
 }
 
 fn package(name: &str) -> &'static str {
-    POINTS.iter().find(|point| point.name == name).expect("it is registered").package
+    POINTS.iter().find(|point| point.name == name).expect("unknown failpoint").package
 }
 
-/// A member that leads, and how a second one is started that was added to it.
+/// A running leader and the settings for adding a second member.
 struct Two {
     folder: Folder,
     first: Member,
@@ -366,7 +365,7 @@ impl Two {
     fn found(name: &str) -> Two {
         let (folder, urls) = (Folder::new(name), [peer_url(), peer_url()]);
         for name in ["first", "second"] {
-            std::fs::create_dir(folder.0.join(name)).expect("an empty folder");
+            std::fs::create_dir(folder.0.join(name)).expect("failed to create the member directory");
         }
         let first = Member::start_with(&folder.0.join("first"), &one_of_two("first", &urls[0], &urls[0]));
         Two { folder, first, urls }
@@ -377,7 +376,7 @@ impl Two {
         let added = wait(async {
             call::<_, pb::MemberAddResponse>(&self.first.channel().await, "Cluster/MemberAdd", add).await
         });
-        added.expect("a member more");
+        added.expect("member add failed");
     }
 
     fn second(&self, settings: &str) -> Member {
@@ -395,9 +394,9 @@ fn joins(point: &str) {
     let mut two = Two::found(point);
     let channel = wait(two.first.channel());
     for n in 100..230 {
-        wait(put(&channel, &format!("k{n}"))).expect("a put is served");
+        wait(put(&channel, &format!("k{n}"))).expect("put failed");
     }
-    // From now on the log in memory does not begin at its beginning.
+    // The raft log is compacted after this, so the new member needs a database snapshot.
     two.first.line_with("saved snapshot to disk");
     two.add(true);
     let mut second = two.second(&format!("{point}=panic"));
@@ -410,7 +409,7 @@ fn joins(point: &str) {
 fn a_member_joins_whatever_panics_meanwhile() {
     std::thread::scope(|scope| {
         let joining: Vec<_> = JOINING.iter().map(|point| scope.spawn(|| joins(point))).collect();
-        joining.into_iter().for_each(|thread| thread.join().expect("it joins"));
+        joining.into_iter().for_each(|thread| thread.join().expect("member failed to join"));
     });
 }
 
@@ -419,7 +418,7 @@ fn a_snapshot_whose_directory_sync_fails_is_sent_again() {
     let two = Two::found("dir-sync");
     let channel = wait(two.first.channel());
     for n in 100..230 {
-        wait(put(&channel, &format!("k{n}"))).expect("a put is served");
+        wait(put(&channel, &format!("k{n}"))).expect("put failed");
     }
     two.add(true);
     let mut second = two.second("snapDBDirSyncError=1*return(\"injected failure\")");
@@ -435,7 +434,7 @@ fn a_keepalive_times_out_while_the_core_is_blocked() {
         Member::start_with(&folder.0, &["--heartbeat-interval=10".into(), "--election-timeout=100".into()]);
     let channel = wait(member.channel());
     let grant = pb::LeaseGrantRequest { ttl: 100, id: 0 };
-    let id = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant)).expect("a lease").id;
+    let id = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant)).expect("lease grant failed").id;
     member.arm("raftBeforeSave", "sleep(\"1h\")");
     let outcome = wait(async {
         let request = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
@@ -450,12 +449,12 @@ fn a_leader_that_panics_when_it_is_asked_comes_back() {
         let mut two = Two::found(point);
         let channel = wait(two.first.channel());
         let grant = pb::LeaseGrantRequest { ttl: 100, id: 0 };
-        let lease = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant)).expect("a lease").id;
+        let lease = wait(call::<_, pb::LeaseGrantResponse>(&channel, "Lease/LeaseGrant", grant)).expect("lease grant failed").id;
         two.add(false);
         let second = two.start_second();
         two.first.arm(point, "panic");
         let to_second = wait(second.channel());
-        // Who asks waits for a leader; what it hears in the end does not matter.
+        // These requests block once the leader crashes, so run them in the background and ignore their results.
         let asking = RUNTIME.spawn(async move {
             let ask = pb::LeaseTimeToLiveRequest { id: lease, keys: false };
             let _told = call::<_, pb::LeaseTimeToLiveResponse>(&to_second, "Lease/LeaseTimeToLive", ask).await;
@@ -472,11 +471,11 @@ fn a_leader_that_panics_when_it_is_asked_comes_back() {
             let list = pb::LeaseLeasesRequest {};
             call::<_, pb::LeaseLeasesResponse>(&first.channel().await, "Lease/LeaseLeases", list).await
         });
-        assert_eq!(leases.expect("a list").leases, [pb::LeaseStatus { id: lease }], "{point}");
+        assert_eq!(leases.expect("lease list failed").leases, [pb::LeaseStatus { id: lease }], "{point}");
     }
 }
 
-/// Three founders, and the folder they live in.
+/// Starts a three-member cluster and returns its directory and members.
 fn three() -> (Folder, Vec<Member>) {
     let folder = Folder::for_cluster("three");
     let urls = [peer_url(), peer_url(), peer_url()];
@@ -491,7 +490,7 @@ fn three() -> (Folder, Vec<Member>) {
     };
     let spawn = |n: usize| {
         let dir = folder.0.join(format!("m{n}"));
-        std::fs::create_dir(&dir).expect("an empty folder");
+        std::fs::create_dir(&dir).expect("failed to create the member directory");
         Member::spawn_with(&dir, "", &flags(n))
     };
     let mut members: Vec<Member> = (0..3).map(spawn).collect();
@@ -500,10 +499,10 @@ fn three() -> (Folder, Vec<Member>) {
 }
 
 async fn status(member: &Member) -> pb::StatusResponse {
-    call(&member.channel().await, "Maintenance/Status", pb::StatusRequest {}).await.expect("a status")
+    call(&member.channel().await, "Maintenance/Status", pb::StatusRequest {}).await.expect("status failed")
 }
 
-/// The place of the leader that a member follows, and the term.
+/// Returns the leader's index and the term, as seen by the member at `index`.
 fn leader_of(members: &[Member], asked: usize) -> Option<(usize, u64)> {
     let seen = wait(status(&members[asked]));
     let is_it = |member: &Member| wait(status(member)).header.is_some_and(|header| header.member_id == seen.leader);
@@ -513,7 +512,7 @@ fn leader_of(members: &[Member], asked: usize) -> Option<(usize, u64)> {
 #[test]
 fn a_follower_whose_disk_is_slow_disturbs_nobody_and_a_leader_hands_over() {
     let (_folder, mut members) = three();
-    let (leader, term) = leader_of(&members, 0).expect("they serve, so somebody leads");
+    let (leader, term) = leader_of(&members, 0).expect("a serving cluster has a leader");
     let follower = (leader + 1) % 3;
     members[follower].arm("walBeforeSync", "sleep(\"2s\")");
     let (channel, began) = (wait(members[leader].channel()), Instant::now());
@@ -522,8 +521,8 @@ fn a_follower_whose_disk_is_slow_disturbs_nobody_and_a_leader_hands_over() {
         wait(put(&channel, "beside")).expect("a majority is healthy");
         puts += 1;
     }
-    assert_eq!(leader_of(&members, leader), Some((leader, term)), "nobody was elected");
-    // If each waited for the slow disk, there would be two.
+    assert_eq!(leader_of(&members, leader), Some((leader, term)), "leader and term must not change");
+    // Only two puts would complete if each waited for the slow disk.
     assert!(puts > 10, "only {puts} puts in four seconds");
 
     members[follower].control("DELETE", "/walBeforeSync", "");
@@ -536,23 +535,23 @@ fn a_follower_whose_disk_is_slow_disturbs_nobody_and_a_leader_hands_over() {
     let next = loop {
         match leader_of(&members, follower) {
             Some((next, _)) if next != leader => break next,
-            _ => assert!(stalled.elapsed() < PATIENCE, "it leads on"),
+            _ => assert!(stalled.elapsed() < PATIENCE, "the stalled leader did not transfer leadership"),
         }
     };
     let handed = stalled.elapsed();
-    members[leader].line_with("has not finished a write for an election timeout: leadership goes to");
+    members[leader].line_with("no WAL write has completed for an election timeout; transferring leadership to");
     let channel = wait(members[next].channel());
     wait(put(&channel, "after")).expect("the new leader has a healthy majority");
     println!(
         "slow follower: {puts} puts in four seconds; slow leader: next leader after {handed:.1?}, next put after {:.1?}",
         stalled.elapsed()
     );
-    // The entry was in the followers' logs: it counts, whatever its client hears.
+    // The followers have the entry, so it commits regardless of the response that its client gets.
     drop(wait(stuck));
     assert_eq!(wait(keys(&channel)), ["after", "beside", "stuck"]);
 }
 
-/// They all wait for the same checkpoint, and are more than may be committed and not applied.
+/// The writers all wait for the same backend flush, and they outnumber the limit on committed but unapplied entries.
 #[test]
 fn a_crowd_of_writers_that_has_waited_for_the_page_store_is_not_refused() {
     const CONNECTIONS: usize = 16;
@@ -584,7 +583,7 @@ fn a_crowd_of_writers_that_has_waited_for_the_page_store_is_not_refused() {
 fn a_setting_of_the_environment_holds_from_the_start() {
     for name in ["beforeApplyOneConfChange", "beforePublishing"] {
         let folder = Folder::new(name);
-        let settings = format!("raftBeforeSave=off;{name}=panic;nobodysName=panic");
+        let settings = format!("raftBeforeSave=off;{name}=panic;unknownName=panic");
         Member::spawn(&folder.0, &settings).assert_panicked(name, "go.etcd.io/etcd/server/v3/etcdserver");
         let member = Member::start(&folder.0);
         assert!(wait(async { keys(&member.channel().await).await }).is_empty());
@@ -608,11 +607,11 @@ fn the_control_server_lists_counts_and_turns_off() {
     member.arm("failpoints", "beforeApplyOneEntryNormal=sleep(\"1ms\");raftAfterSave=2*off");
     let channel = wait(member.channel());
     for n in 0..3 {
-        wait(put(&channel, &n.to_string())).expect("a put is served");
+        wait(put(&channel, &n.to_string())).expect("put failed");
     }
     assert_eq!(member.control("GET", "/raftAfterSave/count", ""), (200, "2".into()));
     let (_, count) = member.control("GET", "/beforeApplyOneEntryNormal/count", "");
-    assert!(count.parse().is_ok_and(|n: u32| n >= 3), "{count}, and the member may add entries of its own");
+    assert!(count.parse().is_ok_and(|n: u32| n >= 3), "expected at least 3 applied entries, got {count}");
     assert_eq!(member.control("DELETE", "/raftAfterSave", ""), (204, String::new()));
     assert_eq!(member.control("GET", "/raftAfterSave", "").0, 404);
 }
@@ -622,17 +621,17 @@ fn a_defragmentation_that_fails_is_refused_and_the_member_goes_on() {
     let folder = Folder::new("defrag");
     let mut member = Member::start(&folder.0);
     let channel = wait(member.channel());
-    wait(put(&channel, "a")).expect("a put is served");
+    wait(put(&channel, "a")).expect("put failed");
     for (name, text) in [("defragOpenFileError", "no space"), ("defragdbFail", "some random error")] {
         member.arm(name, &format!("return({text:?})"));
         let refused = wait(defragment(&channel)).expect_err("the failpoint makes it fail");
         let expected = format!("{text} (file {})", folder.0.join("data/member/snap/db.tmp.defrag").display());
         assert_eq!((refused.code(), refused.message()), (tonic::Code::Unknown, expected.as_str()));
         assert_eq!(member.control("DELETE", &format!("/{name}"), ""), (204, String::new()));
-        wait(put(&channel, name)).expect("a put is served");
+        wait(put(&channel, name)).expect("put failed");
     }
-    wait(defragment(&channel)).expect("nothing is in its way");
+    wait(defragment(&channel)).expect("defrag must succeed once the failpoints are disabled");
     assert_eq!(wait(keys(&channel)), ["a", "defragOpenFileError", "defragdbFail"]);
-    let left: Vec<_> = std::fs::read_dir(folder.0.join("data/member/snap")).expect("the folder is there").collect();
+    let left: Vec<_> = std::fs::read_dir(folder.0.join("data/member/snap")).expect("failed to read the snap directory").collect();
     assert!(left.iter().flatten().all(|e| !e.file_name().to_string_lossy().contains("defrag")), "{left:?}");
 }

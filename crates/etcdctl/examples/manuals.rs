@@ -1,9 +1,9 @@
-//! Writes the manual pages of the command lines; with `--check` only says what is stale. For `xtask docs`.
+//! Generates the etcdctl and etcdutl man pages for `xtask docs`. With `--check`, only reports stale pages.
 
 use std::path::Path;
 use std::process::ExitCode;
 
-/// Path in the repository, and what belongs there.
+/// A man page's path in the repository and the function that generates it.
 type Page = (&'static str, fn() -> String);
 
 const PAGES: [Page; 2] =

@@ -1,6 +1,6 @@
-//! `auth …`, `user …`, `role …`.
+//! The `auth`, `user` and `role` commands.
 //!
-//! As in Go these commands have no time limit of their own, but for `auth`; `--command-timeout` gives them one.
+//! In Go's etcdctl only the `auth` commands have a timeout. Here, `--command-timeout` applies to all of them.
 
 use crate::globals::Ctl;
 use crate::kv::failed;
@@ -18,32 +18,32 @@ pub static USER_ADD_FLAGS: &[Flag] = &[
         "interactive",
         Kind::Bool,
         "true",
-        "ask for the password on the terminal; =false: a word on standard input",
+        "Prompt for the password on the terminal; if false, read it from stdin",
     ),
-    Flag::new("new-user-password", Kind::Text, "", "the password; whoever lists processes sees it"),
-    Flag::switch("no-password", "a user who can only come with a certificate of that name"),
+    Flag::new("new-user-password", Kind::Text, "", "Supply password from the command line flag (visible in the process list)"),
+    Flag::switch("no-password", "Create a user without password (CN based auth only)"),
 ];
 /// Flags of `user get`.
-pub static USER_GET_FLAGS: &[Flag] = &[Flag::switch("detail", "print the permissions of the user's roles")];
+pub static USER_GET_FLAGS: &[Flag] = &[Flag::switch("detail", "Show permissions of roles granted to the user")];
 /// Flags of `user passwd`.
 pub static USER_PASSWD_FLAGS: &[Flag] = &[Flag::new(
     "interactive",
     Kind::Bool,
     "true",
-    "ask for the password on the terminal; =false: a word on standard input",
+    "Prompt for the password on the terminal; if false, read it from stdin",
 )];
 /// Flags of `role grant-permission` and `role revoke-permission`.
 pub static PERMISSION_FLAGS: &[Flag] = &[
-    Flag::switch("prefix", "all keys that begin with the given one"),
-    Flag::switch("from-key", "all keys from the given one on, byte by byte"),
+    Flag::switch("prefix", "grant or revoke a prefix permission"),
+    Flag::switch("from-key", "include keys that are greater than or equal to the given key using byte compare"),
 ];
 
-/// The role that may do everything.
+/// Name of the superuser and of the role that has all permissions.
 const ROOT: &str = "root";
-/// The end of a range that has none; also how the first of all keys is spelt.
+/// The range end that means "no upper bound". It is also the smallest possible key.
 const OPEN_END: &[u8] = &[0];
 
-/// The command's words, if there are so many.
+/// Returns exactly `N` positional arguments, or fails with the message `usage_error`.
 fn words<const N: usize>(call: &Call, otherwise: &str) -> Result<[String; N], Exit> {
     match call.args().len() {
         n if n == N => Ok(std::array::from_fn(|at| call.arg(at).to_string())),
@@ -55,7 +55,7 @@ fn done(ctl: &Ctl, line: String, header: Option<pb::ResponseHeader>) -> Result<(
     ctl.display.show(Answer::Done(&line, header))
 }
 
-/// `auth enable`. A root user without the role of that name gets it.
+/// Runs `auth enable`. Grants the root role to the root user first if necessary.
 pub fn enable(call: &mut Call) -> Result<(), Exit> {
     let [] = words(call, "auth enable command does not accept any arguments")?;
     let ctl = Ctl::open(call)?;
@@ -76,7 +76,7 @@ pub fn enable(call: &mut Call) -> Result<(), Exit> {
     print_line("Authentication Enabled")
 }
 
-/// `auth disable`.
+/// Runs `auth disable`.
 pub fn disable(call: &mut Call) -> Result<(), Exit> {
     let [] = words(call, "auth disable command does not accept any arguments")?;
     let ctl = Ctl::open(call)?;
@@ -84,7 +84,7 @@ pub fn disable(call: &mut Call) -> Result<(), Exit> {
     print_line("Authentication Disabled")
 }
 
-/// `auth status`.
+/// Runs `auth status`.
 pub fn status(call: &mut Call) -> Result<(), Exit> {
     let [] = words(call, "auth status command does not accept any arguments")?;
     let ctl = Ctl::open(call)?;
@@ -92,12 +92,12 @@ pub fn status(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::AuthStatus(&response))
 }
 
-/// A new password: typed twice, or a word on standard input.
+/// Reads a new password, either by prompting twice or as one word from standard input.
 fn new_password(given: &Parsed, user: &str) -> Result<String, Exit> {
     if given.is_true("interactive") { prompt::new_password(user) } else { prompt::word() }
 }
 
-/// Name and password of a user to be added; no password: none is to be asked for.
+/// Returns the name and password for `user add`. The password is `None` with `--no-password`.
 fn new_user(given: &Parsed, word: String) -> Result<(String, Option<String>), Exit> {
     if given.is_true("no-password") {
         return Ok((word, None));
@@ -113,7 +113,7 @@ fn new_user(given: &Parsed, word: String) -> Result<(String, Option<String>), Ex
     }
 }
 
-/// `user add NAME`, or `NAME:PASSWORD`.
+/// Runs `user add NAME[:PASSWORD]`.
 pub fn user_add(call: &mut Call) -> Result<(), Exit> {
     let [word] = words(call, "user add command requires user name as its argument")?;
     let (name, password) = new_user(&call.given, word)?;
@@ -128,7 +128,7 @@ pub fn user_add(call: &mut Call) -> Result<(), Exit> {
     done(&ctl, format!("User {name} created"), response.header)
 }
 
-/// `user delete NAME`.
+/// Runs `user delete NAME`.
 pub fn user_delete(call: &mut Call) -> Result<(), Exit> {
     let [name] = words(call, "user delete command requires user name as its argument")?;
     let ctl = Ctl::open(call)?;
@@ -137,7 +137,7 @@ pub fn user_delete(call: &mut Call) -> Result<(), Exit> {
     done(&ctl, format!("User {name} deleted"), response.header)
 }
 
-/// `user get NAME`.
+/// Runs `user get NAME`.
 pub fn user_get(call: &mut Call) -> Result<(), Exit> {
     let [name] = words(call, "user get command requires user name as its argument")?;
     let detail = call.given.is_true("detail");
@@ -156,7 +156,7 @@ pub fn user_get(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// `user list`.
+/// Runs `user list`.
 pub fn user_list(call: &mut Call) -> Result<(), Exit> {
     let [] = words(call, "user list command requires no arguments")?;
     let ctl = Ctl::open(call)?;
@@ -164,7 +164,7 @@ pub fn user_list(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::Users(&response))
 }
 
-/// `user passwd NAME`.
+/// Runs `user passwd NAME`.
 pub fn user_passwd(call: &mut Call) -> Result<(), Exit> {
     let [name] = words(call, "user passwd command requires user name as its argument")?;
     let password = new_password(&call.given, &name)?;
@@ -174,7 +174,7 @@ pub fn user_passwd(call: &mut Call) -> Result<(), Exit> {
     done(&ctl, "Password updated".into(), response.header)
 }
 
-/// `user grant-role NAME ROLE`.
+/// Runs `user grant-role NAME ROLE`.
 pub fn user_grant_role(call: &mut Call) -> Result<(), Exit> {
     let [user, role] = words(call, "user grant command requires user name and role name as its argument")?;
     let ctl = Ctl::open(call)?;
@@ -184,7 +184,7 @@ pub fn user_grant_role(call: &mut Call) -> Result<(), Exit> {
     done(&ctl, line, response.header)
 }
 
-/// `user revoke-role NAME ROLE`.
+/// Runs `user revoke-role NAME ROLE`.
 pub fn user_revoke_role(call: &mut Call) -> Result<(), Exit> {
     let [name, role] = words(call, "user revoke-role requires user name and role name as its argument")?;
     let ctl = Ctl::open(call)?;
@@ -194,7 +194,7 @@ pub fn user_revoke_role(call: &mut Call) -> Result<(), Exit> {
     done(&ctl, line, response.header)
 }
 
-/// `role add NAME`.
+/// Runs `role add NAME`.
 pub fn role_add(call: &mut Call) -> Result<(), Exit> {
     let [name] = words(call, "role add command requires role name as its argument")?;
     let ctl = Ctl::open(call)?;
@@ -203,7 +203,7 @@ pub fn role_add(call: &mut Call) -> Result<(), Exit> {
     done(&ctl, format!("Role {name} created"), response.header)
 }
 
-/// `role delete NAME`.
+/// Runs `role delete NAME`.
 pub fn role_delete(call: &mut Call) -> Result<(), Exit> {
     let [role] = words(call, "role delete command requires role name as its argument")?;
     let ctl = Ctl::open(call)?;
@@ -212,7 +212,7 @@ pub fn role_delete(call: &mut Call) -> Result<(), Exit> {
     done(&ctl, format!("Role {role} deleted"), response.header)
 }
 
-/// `role get NAME`.
+/// Runs `role get NAME`.
 pub fn role_get(call: &mut Call) -> Result<(), Exit> {
     let [role] = words(call, "role get command requires role name as its argument")?;
     let ctl = Ctl::open(call)?;
@@ -221,7 +221,7 @@ pub fn role_get(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::Role(&role, &response))
 }
 
-/// `role list`.
+/// Runs `role list`.
 pub fn role_list(call: &mut Call) -> Result<(), Exit> {
     let [] = words(call, "role list command requires no arguments")?;
     let ctl = Ctl::open(call)?;
@@ -233,7 +233,7 @@ fn permission_type(word: &str) -> Result<Type, Exit> {
     Type::from_str_name(&word.to_uppercase()).ok_or_else(|| Exit::arguments(format!("invalid permission type: {word}")))
 }
 
-/// Key and range end of a permission. The empty key is the first of all.
+/// Returns the key and range end of a permission from the arguments starting at index `at`. An empty key means the smallest key.
 fn permission_range(given: &Parsed, at: usize) -> Result<(Bytes, Bytes), Exit> {
     let (prefix, from_key) = (given.is_true("prefix"), given.is_true("from-key"));
     let word = |at: usize| given.args.get(at).map(|word| Bytes::copy_from_slice(word));
@@ -241,7 +241,7 @@ fn permission_range(given: &Parsed, at: usize) -> Result<(Bytes, Bytes), Exit> {
     let open = Bytes::from_static(OPEN_END);
     match end {
         _ if prefix && from_key => Err(Exit::arguments("--from-key and --prefix flags are mutually exclusive")),
-        // As in Go, which looks at no further word then.
+        // As in Go, the end key is ignored if the key is empty.
         _ if key.is_empty() => Ok((open.clone(), if prefix || from_key { open } else { Bytes::new() })),
         Some(_) if prefix => Err(Exit::arguments("unexpected endkey argument with --prefix flag")),
         Some(_) if from_key => Err(Exit::arguments("unexpected endkey argument with --from-key flag")),
@@ -251,7 +251,7 @@ fn permission_range(given: &Parsed, at: usize) -> Result<(Bytes, Bytes), Exit> {
     }
 }
 
-/// `role grant-permission ROLE TYPE KEY [END]`.
+/// Runs `role grant-permission ROLE TYPE KEY [END]`.
 pub fn role_grant_permission(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() < 3 {
         let text = "role grant command requires role name, permission type, and key [endkey] as its argument";
@@ -267,7 +267,7 @@ pub fn role_grant_permission(call: &mut Call) -> Result<(), Exit> {
     done(&ctl, format!("Role {role} updated"), response.header)
 }
 
-/// `role revoke-permission ROLE KEY [END]`.
+/// Runs `role revoke-permission ROLE KEY [END]`.
 pub fn role_revoke_permission(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() < 2 {
         let text = "role revoke-permission command requires role name and key [endkey] as its argument";

@@ -1,4 +1,4 @@
-//! `check perf | datascale`: loads with pass marks.
+//! The `check perf` and `check datascale` commands, which run a write load and report pass or fail.
 
 use crate::concurrency::Signals;
 use crate::globals::Ctl;
@@ -18,32 +18,32 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 const LOAD_NAMES: &[&str] = &["small", "medium", "large", "xLarge"];
-const LOAD_HELP: &str = "load: s(mall), m(edium), l(arge) or xl(Large)";
-const COMPACT_HELP: &str = "compact up to the last revision afterwards";
-const DEFRAG_HELP: &str = "defragment the endpoints afterwards";
+const LOAD_HELP: &str = "The check's workload model. Accepted workloads: s(small), m(medium), l(large), xl(xLarge)";
+const COMPACT_HELP: &str = "Compact storage with last revision after test is finished.";
+const DEFRAG_HELP: &str = "Defragment storage after test is finished.";
 
 /// Flags of `check perf`.
 pub static PERF_FLAGS: &[Flag] = &[
     Flag::new("load", Kind::Text, "s", LOAD_HELP).offers(LOAD_NAMES),
-    Flag::new("prefix", Kind::Text, "/etcdctl-check-perf/", "where the keys are written; no key may be there"),
+    Flag::new("prefix", Kind::Text, "/etcdctl-check-perf/", "The prefix for writing the performance check's keys."),
     Flag::switch("auto-compact", COMPACT_HELP),
     Flag::switch("auto-defrag", DEFRAG_HELP),
 ];
 /// Flags of `check datascale`.
 pub static DATASCALE_FLAGS: &[Flag] = &[
     Flag::new("load", Kind::Text, "s", LOAD_HELP).offers(LOAD_NAMES),
-    Flag::new("prefix", Kind::Text, "/etcdctl-check-datascale/", "where the keys are written; no key may be there"),
+    Flag::new("prefix", Kind::Text, "/etcdctl-check-datascale/", "The prefix for writing the datascale check's keys."),
     Flag::switch("auto-compact", COMPACT_HELP),
     Flag::switch("auto-defrag", DEFRAG_HELP),
 ];
 
-/// Each step of cleaning up may take this long.
+/// Timeout for each cleanup step.
 const CLEANUP_TIME: Duration = Duration::from_secs(30);
-/// What shells say of who ended by Ctrl-C.
+/// Exit code that shells report for a process terminated by Ctrl-C.
 const INTERRUPTED: u8 = 130;
 const PERF_SECONDS: u64 = 60;
 
-/// A load: how many requests in all, at which rate (per second), by how many clients, of which sizes (bytes).
+/// A workload: total requests, requests per second, number of clients, and key and value sizes in bytes.
 #[derive(Clone, Copy)]
 struct Load {
     requests: u64,
@@ -53,17 +53,17 @@ struct Load {
     value_bytes: usize,
 }
 
-/// What came of it.
+/// Measurements from running a workload.
 #[derive(Default)]
 struct Outcome {
     seconds: f64,
     latencies: Vec<f64>,
     errors: BTreeMap<String, usize>,
-    /// Somebody had seen enough: half a load allows no verdict.
+    /// Whether a signal stopped the run, in which case no result is reported.
     interrupted: bool,
 }
 
-/// The load's place in the tables.
+/// Returns the index of the `--load` size in the workload tables.
 fn size(call: &Call) -> Result<usize, Exit> {
     match call.given.text("load") {
         "s" | "small" => Ok(0),
@@ -74,7 +74,7 @@ fn size(call: &Call) -> Result<usize, Exit> {
     }
 }
 
-/// `check perf`.
+/// Runs `check perf`.
 pub fn perf(call: &mut Call) -> Result<(), Exit> {
     const LOADS: [(u64, usize); 4] = [(150, 50), (1000, 200), (8000, 500), (15_000, 1000)];
     let (rate, clients) = LOADS[size(call)?];
@@ -88,7 +88,7 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
     }
     match ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIME), &prefix)) {
         Ok(deleted) => clean_up(call, &ctl, &deleted)?,
-        // What was measured is to be seen all the same.
+        // Report the measurements even if the cleanup fails.
         Err(e) => print_line(format!("FAIL: Cleanup failed during key deletion: ERROR({e})"))?,
     }
     let mut passed = show_errors(&outcome.errors)?;
@@ -116,7 +116,7 @@ pub fn perf(call: &mut Call) -> Result<(), Exit> {
     if passed { Ok(()) } else { Err(Exit::code(1)) }
 }
 
-/// `check datascale`.
+/// Runs `check datascale`.
 pub fn datascale(call: &mut Call) -> Result<(), Exit> {
     const LOADS: [(u64, usize); 4] = [(10_000, 50), (100_000, 200), (1_000_000, 500), (3_000_000, 1000)];
     let (pairs, clients) = LOADS[size(call)?];
@@ -151,7 +151,7 @@ pub fn datascale(call: &mut Call) -> Result<(), Exit> {
     print_line(format!("PASS: Approximate system memory used : {used:.2} MB."))
 }
 
-/// `quote` stands around the command that helps: etcd has one for each check.
+/// Fails if any key exists under `prefix`. `quote` surrounds the suggested command, because Go quotes it differently in each check.
 fn must_be_empty(ctl: &Ctl, prefix: &str, quote: &str) -> Result<(), Exit> {
     let range = pb::RangeRequest {
         key: Bytes::from(prefix.to_owned()),
@@ -169,7 +169,7 @@ fn must_be_empty(ctl: &Ctl, prefix: &str, quote: &str) -> Result<(), Exit> {
     }
 }
 
-/// Puts the load. A signal ends it early, and the next one the process, whatever is being cleaned up.
+/// Runs the workload. The first signal stops it early. A later signal exits the process, even during cleanup.
 async fn run(client: &Client, prefix: &str, load: Load) -> Result<Outcome, Exit> {
     let mut signals = Signals::listen()?;
     let issued = Arc::new(AtomicU64::new(0));
@@ -191,7 +191,7 @@ async fn run(client: &Client, prefix: &str, load: Load) -> Result<Outcome, Exit>
         tokio::spawn(end_by(signals, prefix.to_owned()));
         if interrupted {
             issued.store(load.requests, Ordering::Relaxed);
-            // What has begun comes to its end: keys that came behind the clean-up would stay.
+            // Wait for in-flight puts, because keys written after the cleanup would be left behind.
             let _in_time = tokio::time::timeout(CLEANUP_TIME, collecting).await;
         }
         interrupted
@@ -199,7 +199,7 @@ async fn run(client: &Client, prefix: &str, load: Load) -> Result<Outcome, Exit>
     Ok(Outcome { seconds: start.elapsed().as_secs_f64(), interrupted, ..outcome })
 }
 
-/// Begins to put keys from many clients, each with a connection of its own, paced together.
+/// Spawns the writer tasks. Each has its own connection, and all share one rate limiter.
 fn begin(
     client: &Client,
     prefix: &str,
@@ -235,14 +235,14 @@ fn begin(
     done
 }
 
-/// Ends the process with the next signal, as the system would: tokio never gives it back.
+/// Exits the process on the next signal. This is needed because tokio never restores the default signal handler.
 async fn end_by(mut signals: Signals, prefix: String) {
     signals.come().await;
-    tell(format!("keys may be left; type: etcdctl del --prefix {prefix}"));
+    tell(format!("test keys may remain; to delete them, run: etcdctl del --prefix {prefix}"));
     std::process::exit(INTERRUPTED.into());
 }
 
-/// Cleans up behind a load that was interrupted.
+/// Cleans up after an interrupted workload and returns the exit status.
 fn interrupted(call: &Call, ctl: &Ctl, prefix: &str) -> Exit {
     let deleted = ctl.block_on(delete(&ctl.client.with_timeout(CLEANUP_TIME), prefix)).map_err(failed);
     match deleted.and_then(|deleted| clean_up(call, ctl, &deleted)) {
@@ -251,7 +251,7 @@ fn interrupted(call: &Call, ctl: &Ctl, prefix: &str) -> Exit {
     }
 }
 
-/// When requests may begin: one after another, evenly. What a slow server did not take in time is not made up for.
+/// Spaces requests evenly. There is no burst to catch up after the server has been slow.
 struct Pace {
     next: Mutex<tokio::time::Instant>,
     every: Duration,
@@ -277,7 +277,7 @@ fn note(outcome: &mut Outcome, took: Duration, result: Result<(), Error>) {
     }
 }
 
-/// Key: prefix, number, zeros. Numbers are mixed so that keys do not arrive in order.
+/// Builds put number `n`. The key is the prefix, a hash of `n` and zero padding. The hash keeps keys from arriving in order.
 fn request(prefix: &str, n: u64, load: Load) -> pb::PutRequest {
     let mut key = vec![0; load.key_bytes];
     key[..8].copy_from_slice(&n.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
@@ -294,7 +294,7 @@ async fn delete(client: &Client, prefix: &str) -> Result<pb::DeleteRangeResponse
     client.delete_range(all).await
 }
 
-/// What the flags ask for when the keys are gone.
+/// Runs `--auto-compact` and `--auto-defrag` after the test keys are deleted.
 fn clean_up(call: &Call, ctl: &Ctl, deleted: &pb::DeleteRangeResponse) -> Result<(), Exit> {
     if call.given.is_true("auto-compact") {
         let revision = deleted.header.as_ref().map_or(0, |header| header.revision);
@@ -314,7 +314,7 @@ fn clean_up(call: &Call, ctl: &Ctl, deleted: &pb::DeleteRangeResponse) -> Result
     Ok(())
 }
 
-/// Prints the errors. Answers whether there were none.
+/// Prints the errors and returns `true` if there were none.
 fn show_errors(errors: &BTreeMap<String, usize>) -> Result<bool, Exit> {
     if !errors.is_empty() {
         print_line("FAIL: too many errors")?;
@@ -323,7 +323,7 @@ fn show_errors(errors: &BTreeMap<String, usize>) -> Result<bool, Exit> {
     Ok(errors.is_empty())
 }
 
-/// The slowest, and the standard deviation; seconds.
+/// Returns the maximum and the standard deviation of the latencies, in seconds.
 fn spread(latencies: &[f64]) -> (f64, f64) {
     let count = (latencies.len() as f64).max(1.0);
     let mean = latencies.iter().sum::<f64>() / count;
@@ -331,7 +331,7 @@ fn spread(latencies: &[f64]) -> (f64, f64) {
     (latencies.iter().copied().fold(0.0, f64::max), variance.sqrt())
 }
 
-/// `process_resident_memory_bytes` of the server's metrics.
+/// Fetches the `process_resident_memory_bytes` metric from `endpoint`.
 fn resident_bytes(ctl: &Ctl, endpoint: &str) -> Option<f64> {
     let secure = web::secure(&ctl.asked.config, endpoint);
     let page = async { tokio::time::timeout(CLEANUP_TIME, web::fetch(endpoint, secure, "/metrics")).await };

@@ -1,4 +1,4 @@
-//! `endpoint health | status | hashkv`, `member …`, `alarm …`, `defrag`, `move-leader`, `downgrade …`.
+//! Cluster maintenance commands: `endpoint`, `member`, `alarm`, `defrag`, `move-leader` and `downgrade`.
 
 use crate::globals::Ctl;
 use crate::kv::failed;
@@ -12,28 +12,28 @@ use cobra::{Call, Exit, Flag, Kind, print, print_line, tell};
 
 use std::time::{Duration, Instant};
 
-/// `--cluster`, of `endpoint` and `defrag`.
-pub static CLUSTER_FLAG: &[Flag] = &[Flag::switch("cluster", "ask all members that the cluster lists")];
+/// The `--cluster` flag of `endpoint` and `defrag`.
+pub static CLUSTER_FLAG: &[Flag] = &[Flag::switch("cluster", "use all endpoints from the cluster member list")];
 /// Flags of `endpoint hashkv`.
 pub static HASHKV_FLAGS: &[Flag] =
-    &[Flag::new("rev", Kind::Int, "0", "newest revision to hash (default: the newest there is)")];
+    &[Flag::new("rev", Kind::Int, "0", "maximum revision to hash (default: latest revision)")];
 /// Flags of `member add`.
 pub static MEMBER_ADD_FLAGS: &[Flag] = &[
-    Flag::new("peer-urls", Kind::Text, "", "peer URLs of the new member, separated by commas"),
-    Flag::switch("learner", "add the member as a learner, without a vote"),
+    Flag::new("peer-urls", Kind::Text, "", "comma separated peer URLs for the new member."),
+    Flag::switch("learner", "indicates if the new member is raft learner"),
 ];
 /// Flags of `member update`.
 pub static MEMBER_UPDATE_FLAGS: &[Flag] =
-    &[Flag::new("peer-urls", Kind::Text, "", "the member's new peer URLs, separated by commas")];
+    &[Flag::new("peer-urls", Kind::Text, "", "comma separated peer URLs for the updated member.")];
 /// Flags of `member list`.
 pub static MEMBER_LIST_FLAGS: &[Flag] =
-    &[Flag::new("consistency", Kind::Text, "l", "l: linearizable, the newest state; s: serializable, this member's")
+    &[Flag::new("consistency", Kind::Text, "l", "Linearizable(l) or Serializable(s)")
         .offers(&["l", "s"])];
 
-/// The endpoints to ask, one by one.
+/// Returns the endpoints to query: those of all members with `--cluster`, otherwise the configured ones.
 fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
     if !call.given.is_true("cluster") {
-        // As they were typed, unless DNS names them.
+        // Keep the user's spelling of the endpoints, unless they come from DNS discovery.
         return Ok(match call.given.text("discovery-srv") {
             "" => call.given.list("endpoints").to_vec(),
             _ => ctl.client.endpoints().to_vec(),
@@ -45,7 +45,7 @@ fn endpoints(call: &Call, ctl: &Ctl) -> Result<Vec<String>, Exit> {
     Ok(response.members.into_iter().flat_map(|member| member.client_ur_ls).collect())
 }
 
-/// `endpoint health`.
+/// Runs `endpoint health`.
 pub fn health(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open_to_look(call)?;
     let list = endpoints(call, &ctl)?;
@@ -57,7 +57,7 @@ pub fn health(call: &mut Call) -> Result<(), Exit> {
         for (client, endpoint) in clients {
             let results = results.clone();
             tokio::spawn(async move {
-                // The receiver waits for all of us.
+                // Cannot fail, because the receiver outlives all senders.
                 let _ = results.send(health_of(client, endpoint, timeout).await).await;
             });
         }
@@ -92,7 +92,7 @@ fn show_healths(healths: &[Health]) -> Result<(), Exit> {
     Ok(())
 }
 
-/// A linearizable read of any key proves that the endpoint's member follows a leader; an alarm makes it unhealthy.
+/// Checks an endpoint's health. A linearizable read proves that the member has a leader, and any active alarm makes it unhealthy.
 async fn health_of(client: Client, endpoint: String, timeout: Duration) -> Health {
     let start = Instant::now();
     let client = client.with_timeout(timeout);
@@ -123,7 +123,7 @@ async fn active_alarms(client: &Client) -> String {
     }
 }
 
-/// `endpoint status`.
+/// Runs `endpoint status`.
 pub fn status(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let mut answers = Vec::new();
@@ -142,7 +142,7 @@ pub fn status(call: &mut Call) -> Result<(), Exit> {
     if missing { Err(Exit::code(1)) } else { Ok(()) }
 }
 
-/// `endpoint hashkv`.
+/// Runs `endpoint hashkv`.
 pub fn hash_kv(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let request = pb::HashKvRequest { revision: call.given.int("rev") };
@@ -162,7 +162,7 @@ pub fn hash_kv(call: &mut Call) -> Result<(), Exit> {
     last_error.map_or(Ok(()), |e| Err(failed(e)))
 }
 
-/// `defrag`.
+/// Runs `defrag`.
 pub fn defrag(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let (mut failures, mut progress) = (false, Progress::new());
@@ -192,7 +192,7 @@ fn no_arguments(call: &Call, command: &str) -> Result<(), Exit> {
     }
 }
 
-/// `alarm list`.
+/// Runs `alarm list`.
 pub fn alarm_list(call: &mut Call) -> Result<(), Exit> {
     no_arguments(call, "alarm list")?;
     let ctl = Ctl::open(call)?;
@@ -200,7 +200,7 @@ pub fn alarm_list(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::Alarm(&response))
 }
 
-/// `alarm disarm`: what is listed, one by one.
+/// Runs `alarm disarm`, which lists the active alarms and deactivates each one.
 pub fn alarm_disarm(call: &mut Call) -> Result<(), Exit> {
     no_arguments(call, "alarm disarm")?;
     let ctl = Ctl::open(call)?;
@@ -231,7 +231,7 @@ fn peer_urls(call: &Call) -> Result<Vec<String>, Exit> {
     }
 }
 
-/// `member list`.
+/// Runs `member list`.
 pub fn member_list(call: &mut Call) -> Result<(), Exit> {
     let linearizable = match call.given.text("consistency") {
         "l" => true,
@@ -243,7 +243,7 @@ pub fn member_list(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::Members(&response))
 }
 
-/// `member add NAME --peer-urls=…`.
+/// Runs `member add NAME --peer-urls=…`.
 pub fn member_add(call: &mut Call) -> Result<(), Exit> {
     match call.args().len() {
         0 => return Err(Exit::arguments("member name not provided")),
@@ -268,7 +268,7 @@ pub fn member_add(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// The variables that start the new member.
+/// Returns the environment variables with which to start the new member.
 fn started_with(response: &pb::MemberAddResponse, name: &str, urls: &str) -> String {
     let new = response.member.as_ref().map_or(0, |member| member.id);
     let cluster: Vec<String> = response
@@ -288,7 +288,7 @@ fn started_with(response: &pb::MemberAddResponse, name: &str, urls: &str) -> Str
     )
 }
 
-/// `member remove ID`.
+/// Runs `member remove ID`.
 pub fn member_remove(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("member ID is not provided"));
@@ -299,7 +299,7 @@ pub fn member_remove(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::MemberRemove(id, &response))
 }
 
-/// `member update ID --peer-urls=…`.
+/// Runs `member update ID --peer-urls=…`.
 pub fn member_update(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("member ID is not provided"));
@@ -313,7 +313,7 @@ pub fn member_update(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::MemberUpdate(id, &response))
 }
 
-/// `member promote ID`.
+/// Runs `member promote ID`.
 pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("member ID is not provided"));
@@ -324,14 +324,14 @@ pub fn member_promote(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::MemberPromote(id, &response))
 }
 
-/// `move-leader ID`: sent to the leader, which is looked for among the endpoints.
+/// Runs `move-leader ID`. Finds the leader among the endpoints and sends the request to it.
 pub fn move_leader(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("move-leader command needs 1 argument"));
     }
     let target_id = go::parse_uint(&call.arg(0), 16, 64).map_err(Exit::arguments)?;
     let ctl = Ctl::open(call)?;
-    // One limit for the whole search.
+    // All requests share one deadline.
     let timed = ctl.timed();
     for endpoint in timed.endpoints() {
         let client = timed.only(endpoint);
@@ -345,17 +345,17 @@ pub fn move_leader(call: &mut Call) -> Result<(), Exit> {
     Err(Exit::arguments(format!("no leader endpoint given at [{}]", timed.endpoints().join(" "))))
 }
 
-/// `downgrade validate VERSION`.
+/// Runs `downgrade validate VERSION`.
 pub fn downgrade_validate(call: &mut Call) -> Result<(), Exit> {
     downgrade(call, "validate", pb::downgrade_request::DowngradeAction::Validate, true)
 }
 
-/// `downgrade enable VERSION`.
+/// Runs `downgrade enable VERSION`.
 pub fn downgrade_enable(call: &mut Call) -> Result<(), Exit> {
     downgrade(call, "enable", pb::downgrade_request::DowngradeAction::Enable, true)
 }
 
-/// `downgrade cancel`.
+/// Runs `downgrade cancel`.
 pub fn downgrade_cancel(call: &mut Call) -> Result<(), Exit> {
     downgrade(call, "cancel", pb::downgrade_request::DowngradeAction::Cancel, false)
 }

@@ -1,4 +1,4 @@
-//! The table of commands.
+//! The etcdctl command tree and its help texts.
 
 use crate::{auth, check, cluster, concurrency, doctor, globals, kv, lease, mirror, snapshot, top, txn, watch};
 use cobra::{Call, Command, Exit, Program, completion, flag_usages, help_command, print, print_line};
@@ -9,11 +9,11 @@ const CONCURRENCY: &str = "Concurrency commands";
 const AUTHENTICATION: &str = "Authentication commands";
 const UTILITY: &str = "Utility commands";
 
-/// etcdctl.
+/// Definition of the `etcdctl` program.
 pub static PROGRAM: Program = Program {
     root: Command {
         usage: "etcdctl",
-        long: "Asks and changes an etcd cluster from the command line.",
+        long: "A simple command line client for etcd3.",
         persistent: globals::FLAGS,
         commands: COMMANDS,
         ..Command::EMPTY
@@ -24,22 +24,22 @@ pub static PROGRAM: Program = Program {
     former: FORMER,
 };
 
-/// The command line of the v2 API, which etcd 3.6 was the first to do without, and what went with that release.
+/// Removed commands and flags, each with its replacement. They belong to the v2 API or were otherwise dropped in etcd 3.6.
 const FORMER: &[(&str, &str)] = &[
     ("ls", "etcdctl get --prefix --keys-only KEY"),
     ("set", "etcdctl put KEY VALUE"),
     ("update", "etcdctl put KEY VALUE"),
     ("mk", "etcdctl txn, with the comparison ver(\"KEY\") = \"0\" and the request put KEY VALUE"),
-    ("rm", "etcdctl del KEY, with --prefix for all below it"),
-    ("mkdir", "nothing: keys have no directories"),
+    ("rm", "etcdctl del KEY, with --prefix to delete recursively"),
+    ("mkdir", "nothing: the v3 API has no directories"),
     ("rmdir", "etcdctl del --prefix DIRECTORY/"),
-    ("setdir", "nothing: keys have no directories"),
-    ("updatedir", "nothing: keys have no directories"),
+    ("setdir", "nothing: the v3 API has no directories"),
+    ("updatedir", "nothing: the v3 API has no directories"),
     ("exec-watch", "etcdctl watch KEY -- COMMAND"),
     ("cluster-health", "etcdctl endpoint health --cluster"),
     ("backup", "etcdctl snapshot save FILE"),
-    ("import", "etcdctl put, key by key"),
-    ("migrate", "etcdutl migrate, for data directories of this API"),
+    ("import", "etcdctl put, once per key"),
+    ("migrate", "etcdutl migrate, for v3 data directories"),
     ("--endpoint", "--endpoints"),
     ("--peers", "--endpoints"),
     ("-C", "--endpoints"),
@@ -49,7 +49,7 @@ const FORMER: &[(&str, &str)] = &[
     ("-u", "--user"),
     ("--timeout", "--dial-timeout"),
     ("--total-timeout", "--command-timeout"),
-    ("--no-sync", "nothing: etcdctl asks the endpoints that it is given"),
+    ("--no-sync", "nothing: etcdctl only contacts the given endpoints"),
     ("-D", "--discovery-srv, or -d"),
     ("--version", "etcdctl version"),
     ("-v", "etcdctl version"),
@@ -57,23 +57,23 @@ const FORMER: &[(&str, &str)] = &[
     ("user revoke-role --roles", "etcdctl user revoke-role USER ROLE"),
     ("role grant-permission --path", "etcdctl role grant-permission ROLE read|write|readwrite KEY"),
     ("role revoke-permission --path", "etcdctl role revoke-permission ROLE KEY"),
-    ("defrag --data-dir", "etcdutl defrag --data-dir DIRECTORY, while no server uses it"),
+    ("defrag --data-dir", "etcdutl defrag --data-dir DIRECTORY, with the member stopped"),
     ("--recursive", "--prefix"),
     ("-r", "--prefix"),
     ("--quorum", READ_BY_MAJORITY),
     ("-q", READ_BY_MAJORITY),
-    ("--sort", "--order=ASCEND with --sort-by; ranges come sorted by key"),
+    ("--sort", "--order=ASCEND with --sort-by (results are sorted by key by default)"),
     ("--forever", WATCHED_ON),
     ("-f", WATCHED_ON),
-    ("--after-index", "--rev=REVISION, the first to be told of"),
+    ("--after-index", "--rev=REVISION, the first revision to report"),
 ];
-const READ_BY_MAJORITY: &str = "nothing: reads are agreed upon by a majority, unless --consistency=s is given";
-const WATCHED_ON: &str = "nothing: a watch goes on until it is stopped";
+const READ_BY_MAJORITY: &str = "nothing: reads are linearizable unless --consistency=s is given";
+const WATCHED_ON: &str = "nothing: a watch runs until it is interrupted";
 
 const COMMANDS: &[Command] = &[
     Command {
         usage: "get [options] <key> [range_end]",
-        short: "Prints a key, or all keys of a range",
+        short: "Gets the key or a range of keys",
         group: KEYS,
         flags: kv::GET_FLAGS,
         run: Some(kv::get),
@@ -81,10 +81,8 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "put [options] <key> <value> (<value> can also be given from stdin)",
-        short: "Stores a value under a key",
-        long: "Stores a value under a key.\n\nA value that begins with '-' looks like a flag; put '--' before it:\n\n  \
-               etcdctl put <key> -- <value>\n  etcdctl put -- <key> <value>\n\nWithout a value (and without \
-               --ignore-value) standard input is stored, to its last byte:\n\n  etcdctl put <key> < file",
+        short: "Puts the given key into the store",
+        long: "Puts the given key into the store.\n\nWhen <value> begins with '-', <value> is interpreted as a flag.\nInsert '--' for workaround:\n\n  etcdctl put <key> -- <value>\n  etcdctl put -- <key> <value>\n\nIf <value> isn't given as a command line argument and '--ignore-value' is not specified,\nthis command tries to read the value from standard input:\n\n  etcdctl put <key> < file",
         group: KEYS,
         flags: kv::PUT_FLAGS,
         run: Some(kv::put),
@@ -92,7 +90,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "del [options] <key> [range_end]",
-        short: "Deletes a key, or all keys of a range [key, range_end)",
+        short: "Removes the specified key or range of keys [key, range_end)",
         group: KEYS,
         flags: kv::DEL_FLAGS,
         run: Some(kv::del),
@@ -100,12 +98,8 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "txn [options]",
-        short: "Does several requests at once, if comparisons hold",
-        long: "Does several requests at once, if comparisons hold.\n\nStandard input holds three lists, each ended by an empty \
-               line: comparisons, requests for when all of them hold, requests for when one does not.\n\n  mod(\"key1\") > \
-               \"0\"\n\n  put key1 \"overwritten\"\n\n  put key1 \"created\"\n  put key2 \"more\"\n\nA comparison is \
-               TARGET(\"KEY\") OPERATOR \"VALUE\" with the targets ver, c (create revision), m (mod revision), val and lease, \
-               and the operators =, !=, > and <.",
+        short: "Txn processes all the requests in one transaction",
+        long: "Txn reads multiple etcd requests from standard input and applies them as a single atomic transaction.\n\nA transaction consists of three components:\n1) a list of conditions,\n2) a list of requests to apply if all the conditions are true,\n3) a list of requests to apply if any condition is false.\n\nEach list ends with an empty line:\n\n  mod(\"key1\") > \"0\"\n\n  put key1 \"overwrote-key1\"\n\n  put key1 \"created-key1\"\n  put key2 \"some extra key\"\n\nA condition has the form TARGET(\"KEY\") OPERATOR \"VALUE\". The targets are ver, c (create revision), m (mod revision), val and lease. The operators are =, !=, > and <.",
         group: KEYS,
         flags: txn::FLAGS,
         run: Some(txn::txn),
@@ -113,7 +107,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "compaction [options] <revision>",
-        short: "Forgets the history before a revision",
+        short: "Compacts the event history in etcd",
         group: KEYS,
         flags: kv::COMPACTION_FLAGS,
         run: Some(kv::compaction),
@@ -122,7 +116,7 @@ const COMMANDS: &[Command] = &[
     ALARM,
     Command {
         usage: "defrag",
-        short: "Gives unused space of the endpoints' databases back to their file systems",
+        short: "Defragments the storage of the etcd members with given endpoints",
         group: CLUSTER,
         flags: cluster::CLUSTER_FLAG,
         run: Some(cluster::defrag),
@@ -131,14 +125,14 @@ const COMMANDS: &[Command] = &[
     ENDPOINT,
     Command {
         usage: "move-leader <transferee-member-id>",
-        short: "Hands leadership over to another member",
+        short: "Transfers leadership to another etcd cluster member.",
         group: CLUSTER,
         run: Some(cluster::move_leader),
         ..Command::EMPTY
     },
     Command {
         usage: "watch [options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
-        short: "Prints changes of keys as they happen, or runs a command for each",
+        short: "Watches events stream on keys or prefixes",
         group: KEYS,
         flags: watch::FLAGS,
         run: Some(watch::watch),
@@ -146,7 +140,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "version",
-        short: "Prints etcdctl's version",
+        short: "Prints the version of etcdctl",
         group: UTILITY,
         run: Some(version),
         ..Command::EMPTY
@@ -156,7 +150,7 @@ const COMMANDS: &[Command] = &[
     SNAPSHOT,
     Command {
         usage: "make-mirror [options] <destination>",
-        short: "Copies keys to another cluster, and their changes",
+        short: "Makes a mirror at the destination etcd cluster",
         group: UTILITY,
         flags: mirror::FLAGS,
         run: Some(mirror::make_mirror),
@@ -164,7 +158,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "lock <lockname> [exec-command arg1 arg2 ...]",
-        short: "Takes a lock by name and holds it, or runs a command under it",
+        short: "Acquires a named lock",
         group: CONCURRENCY,
         flags: concurrency::LOCK_FLAGS,
         run: Some(concurrency::lock),
@@ -172,7 +166,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "elect <election-name> [proposal]",
-        short: "Takes part in an election, or prints who leads",
+        short: "Observes and participates in leader election",
         group: CONCURRENCY,
         flags: concurrency::ELECT_FLAGS,
         run: Some(concurrency::elect),
@@ -184,11 +178,8 @@ const COMMANDS: &[Command] = &[
     CHECK,
     Command {
         usage: "top [options]",
-        short: "Shows the members at a glance, again and again",
-        long: "Shows the members at a glance, again and again: who leads, how much each holds and does, and how long its disk and \
-               its peers take.\n\nREQ/S, PUT/S and READ/S count answers since the frame before, FSYNC and PEERS are what 99 of 100 \
-               syncs of the log and round trips between members stayed within (in the first frame: since the member's start). \
-               It ends with q or ctrl-C.",
+        short: "Shows a live overview of the cluster members",
+        long: "Shows a live overview of the cluster members: role, database size, request rates, and disk and network latency.\n\nREQ/S, PUT/S and READ/S are request rates since the previous refresh. FSYNC and PEERS are the p99 latencies of WAL fsyncs and peer round trips. The first screen shows latencies since each member started. Press q or Ctrl-C to quit.",
         group: UTILITY,
         flags: top::FLAGS,
         is_ours: true,
@@ -197,7 +188,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "completion [bash|zsh|fish|powershell]",
-        short: "Prints a completion script for a shell",
+        short: "Generate completion script",
         group: UTILITY,
         one_of: completion::SHELLS,
         run: Some(completion::run),
@@ -206,14 +197,14 @@ const COMMANDS: &[Command] = &[
     DOWNGRADE,
     Command {
         usage: "options",
-        short: "Lists the flags that all commands have",
+        short: "Show the global command-line flags",
         group: UTILITY,
         run: Some(options),
         ..Command::EMPTY
     },
     Command {
         usage: "help [command]",
-        short: "Explains a command",
+        short: "Help about any command",
         group: UTILITY,
         run: Some(help_command),
         ..Command::EMPTY
@@ -222,28 +213,28 @@ const COMMANDS: &[Command] = &[
 
 const SNAPSHOT: Command = Command {
     usage: "snapshot",
-    short: "Snapshots of a member's database",
+    short: "Manages etcd node snapshots",
     example: "  # Save a snapshot of the member at this endpoint\n  etcdctl --endpoints=127.0.0.1:2379 snapshot save \
               /backup/etcd-snapshot.db",
     group: CLUSTER,
     commands: &[
         Command {
             usage: "save <filename>",
-            short: "Stores a snapshot of a member's database in a file",
+            short: "Stores an etcd node backend snapshot to a given file",
             run: Some(snapshot::save),
             ..Command::EMPTY
         },
-        // Spellings of releases before 3.6, which tutorials still show.
+        // Go etcd removed these subcommands in 3.6, but many tutorials still use them.
         Command {
             usage: "status <filename>",
-            short: "Old name of `etcdutl snapshot status`",
+            short: "Deprecated alias of `etcdutl snapshot status`",
             hidden: true,
             run: Some(snapshot::status),
             ..Command::EMPTY
         },
         Command {
             usage: "restore <filename> --data-dir {output dir} [options]",
-            short: "Old name of `etcdutl snapshot restore`",
+            short: "Deprecated alias of `etcdutl snapshot restore`",
             hidden: true,
             flags: etcdutl::RESTORE_FLAGS,
             run: Some(snapshot::restore),
@@ -255,34 +246,28 @@ const SNAPSHOT: Command = Command {
 
 const CHECK: Command = Command {
     usage: "check",
-    short: "Tests of the cluster; see `etcdctl check --help`",
+    short: "commands for checking properties of the etcd cluster. Use `etcdctl check --help` to see subcommands",
     group: UTILITY,
     commands: &[
         Command {
             usage: "datascale [options]",
-            short: "Tells how much memory the server takes for a load of keys",
-            long: "Tells how much memory the server takes for a load of keys.\n\nOnly the first endpoint is asked.",
+            short: "Check the memory usage of holding data for different workloads on a given server endpoint.",
+            long: "Check the memory usage of holding data for different workloads on a given server endpoint.\n\nIf no endpoint is provided, localhost will be used. If multiple endpoints are provided, first endpoint will be used.",
             flags: check::DATASCALE_FLAGS,
             run: Some(check::datascale),
             ..Command::EMPTY
         },
         Command {
             usage: "doctor [options]",
-            short: "Asks every member and tells what is wrong, or soon will be, and what to do",
-            long: "Asks every member and tells what is wrong, or soon will be, and what to do.\n\nIt asks the members that \
-                   the cluster lists and the endpoints that were given, and \
-                   compares versions, clocks (of HTTP answers, to the second), data (HashKV at one revision), revisions, \
-                   raft indexes, sizes and quotas; it looks at alarms, certificates, learners, the number of voters, \
-                   history that nobody compacts, and at the latencies of disks and network in /metrics.\n\nUnless \
-                   --command-timeout is set, it waits for hashes longer the larger the database is.\n\nFindings are \
-                   ranked: critical, warning, note. The exit code is 1 if one is critical. Formats: simple, json.",
+            short: "Diagnose current and upcoming problems of all members and suggest fixes",
+            long: "Diagnose current and upcoming problems of all members and suggest fixes.\n\nQueries the listed members and the given endpoints. Compares their versions, clocks (from HTTP Date headers, to the second), data (HashKV at one revision), revisions, raft indexes, database sizes and quotas. Also checks alarms, certificates, learners, the number of voters, uncompacted history, and the disk and network latencies in /metrics.\n\nUnless --command-timeout is set, the timeout for hashing grows with the database size.\n\nEach finding is critical, a warning or a note. The exit code is 1 if any finding is critical. The supported output formats are simple and json.",
             is_ours: true,
             run: Some(doctor::run),
             ..Command::EMPTY
         },
         Command {
             usage: "perf [options]",
-            short: "Tells whether the cluster keeps up with a rate of writes",
+            short: "Check the performance of the etcd cluster",
             flags: check::PERF_FLAGS,
             run: Some(check::perf),
             ..Command::EMPTY
@@ -293,36 +278,36 @@ const CHECK: Command = Command {
 
 const ALARM: Command = Command {
     usage: "alarm",
-    short: "Alarms of the cluster; see `etcdctl alarm --help`",
+    short: "Alarm related commands. Use `etcdctl alarm --help` to see subcommands",
     group: CLUSTER,
     commands: &[
-        Command { usage: "disarm", short: "Ends all alarms", run: Some(cluster::alarm_disarm), ..Command::EMPTY },
-        Command { usage: "list", short: "Lists the alarms", run: Some(cluster::alarm_list), ..Command::EMPTY },
+        Command { usage: "disarm", short: "Disarms all alarms", run: Some(cluster::alarm_disarm), ..Command::EMPTY },
+        Command { usage: "list", short: "Lists all alarms", run: Some(cluster::alarm_list), ..Command::EMPTY },
     ],
     ..Command::EMPTY
 };
 
 const ENDPOINT: Command = Command {
     usage: "endpoint",
-    short: "State of the endpoints, one by one; see `etcdctl endpoint --help`",
+    short: "Endpoint related commands. Use `etcdctl endpoint --help` to see subcommands",
     group: CLUSTER,
     persistent: cluster::CLUSTER_FLAG,
     commands: &[
         Command {
             usage: "health",
-            short: "Tells whether the endpoints serve",
+            short: "Checks the healthiness of endpoints specified in `--endpoints` flag",
             run: Some(cluster::health),
             ..Command::EMPTY
         },
         Command {
             usage: "status",
-            short: "Prints version, size, leader and log position of the endpoints",
+            short: "Prints out the status of endpoints specified in `--endpoints` flag",
             run: Some(cluster::status),
             ..Command::EMPTY
         },
         Command {
             usage: "hashkv",
-            short: "Prints a hash of the endpoints' key-value history",
+            short: "Prints the KV history hash for each endpoint in --endpoints",
             flags: cluster::HASHKV_FLAGS,
             run: Some(cluster::hash_kv),
             ..Command::EMPTY
@@ -333,27 +318,27 @@ const ENDPOINT: Command = Command {
 
 const LEASE: Command = Command {
     usage: "lease",
-    short: "Leases, which delete their keys when they end; see `etcdctl lease --help`",
+    short: "Lease related commands. Use `etcdctl lease --help` to see subcommands",
     group: KEYS,
     commands: &[
         Command {
             usage: "grant <ttl>",
-            short: "Makes a lease of so many seconds",
+            short: "Creates leases",
             run: Some(lease::grant),
             ..Command::EMPTY
         },
-        Command { usage: "revoke <leaseID>", short: "Ends a lease", run: Some(lease::revoke), ..Command::EMPTY },
+        Command { usage: "revoke <leaseID>", short: "Revokes leases", run: Some(lease::revoke), ..Command::EMPTY },
         Command {
             usage: "timetolive <leaseID> [options]",
-            short: "Tells how long a lease has left",
+            short: "Get lease information",
             flags: lease::TIME_TO_LIVE_FLAGS,
             run: Some(lease::time_to_live),
             ..Command::EMPTY
         },
-        Command { usage: "list", short: "Lists the leases", run: Some(lease::list), ..Command::EMPTY },
+        Command { usage: "list", short: "List all active leases", run: Some(lease::list), ..Command::EMPTY },
         Command {
             usage: "keep-alive [options] <leaseID>",
-            short: "Renews a lease again and again",
+            short: "Keeps leases alive (renew)",
             flags: lease::KEEP_ALIVE_FLAGS,
             run: Some(lease::keep_alive),
             ..Command::EMPTY
@@ -364,41 +349,40 @@ const LEASE: Command = Command {
 
 const MEMBER: Command = Command {
     usage: "member",
-    short: "Members of the cluster; see `etcdctl member --help`",
+    short: "Membership related commands. Use `etcdctl member --help` to see subcommands",
     group: CLUSTER,
     commands: &[
         Command {
             usage: "add <memberName> [options]",
-            short: "Adds a member",
+            short: "Adds a member into the cluster",
             flags: cluster::MEMBER_ADD_FLAGS,
             run: Some(cluster::member_add),
             ..Command::EMPTY
         },
         Command {
             usage: "remove <memberID>",
-            short: "Removes a member",
+            short: "Removes a member from the cluster",
             run: Some(cluster::member_remove),
             ..Command::EMPTY
         },
         Command {
             usage: "update <memberID> [options]",
-            short: "Changes a member's peer URLs",
+            short: "Updates a member in the cluster",
             flags: cluster::MEMBER_UPDATE_FLAGS,
             run: Some(cluster::member_update),
             ..Command::EMPTY
         },
         Command {
             usage: "list",
-            short: "Lists the members",
-            long: "Lists the members.\n\nIn the format \"simple\" a line holds id, state, name, peer URLs, client URLs and \
-                   whether the member is a learner.",
+            short: "Lists all members in the cluster",
+            long: "When --write-out is set to simple, this command prints out comma-separated member lists for each endpoint.\nThe items in the lists are ID, Status, Name, Peer Addrs, Client Addrs, Is Learner.",
             flags: cluster::MEMBER_LIST_FLAGS,
             run: Some(cluster::member_list),
             ..Command::EMPTY
         },
         Command {
             usage: "promote <memberID>",
-            short: "Gives a learner a vote",
+            short: "Promotes a non-voting member in the cluster",
             run: Some(cluster::member_promote),
             ..Command::EMPTY
         },
@@ -408,24 +392,24 @@ const MEMBER: Command = Command {
 
 const DOWNGRADE: Command = Command {
     usage: "downgrade",
-    short: "Going back to an older version; see `etcdctl downgrade --help`",
+    short: "Downgrade related commands. Use `etcdctl downgrade --help` to see subcommands",
     group: CLUSTER,
     commands: &[
         Command {
             usage: "validate <TARGET_VERSION>",
-            short: "Checks whether the cluster could go back",
+            short: "Validate downgrade capability before starting downgrade",
             run: Some(cluster::downgrade_validate),
             ..Command::EMPTY
         },
         Command {
             usage: "enable <TARGET_VERSION>",
-            short: "Starts going back",
+            short: "Start a downgrade action to cluster",
             run: Some(cluster::downgrade_enable),
             ..Command::EMPTY
         },
         Command {
             usage: "cancel",
-            short: "Stays with the present version",
+            short: "Cancel the ongoing downgrade action to cluster",
             run: Some(cluster::downgrade_cancel),
             ..Command::EMPTY
         },
@@ -435,68 +419,68 @@ const DOWNGRADE: Command = Command {
 
 const AUTH: Command = Command {
     usage: "auth",
-    short: "Authentication, on and off; see `etcdctl auth --help`",
+    short: "Enable or disable authentication. Use `etcdctl auth --help` to see subcommands",
     group: AUTHENTICATION,
     commands: &[
         Command {
             usage: "disable",
-            short: "Lets everybody do everything again",
+            short: "Disables authentication",
             run: Some(auth::disable),
             ..Command::EMPTY
         },
         Command {
             usage: "enable",
-            short: "Lets only users in, each to what their roles allow",
+            short: "Enables authentication",
             run: Some(auth::enable),
             ..Command::EMPTY
         },
-        Command { usage: "status", short: "Tells whether it is on", run: Some(auth::status), ..Command::EMPTY },
+        Command { usage: "status", short: "Returns authentication status", run: Some(auth::status), ..Command::EMPTY },
     ],
     ..Command::EMPTY
 };
 
 const USER: Command = Command {
     usage: "user",
-    short: "Users and their roles; see `etcdctl user --help`",
+    short: "User related commands. Use `etcdctl user --help` to see subcommands",
     group: AUTHENTICATION,
     commands: &[
         Command {
             usage: "add <user name or user:password> [options]",
-            short: "Adds a user",
+            short: "Adds a new user",
             flags: auth::USER_ADD_FLAGS,
             run: Some(auth::user_add),
             ..Command::EMPTY
         },
         Command {
             usage: "delete <user name>",
-            short: "Removes a user",
+            short: "Deletes a user",
             run: Some(auth::user_delete),
             ..Command::EMPTY
         },
         Command {
             usage: "get <user name> [options]",
-            short: "Prints the roles of a user",
+            short: "Gets detailed information of a user",
             flags: auth::USER_GET_FLAGS,
             run: Some(auth::user_get),
             ..Command::EMPTY
         },
-        Command { usage: "list", short: "Lists the users", run: Some(auth::user_list), ..Command::EMPTY },
+        Command { usage: "list", short: "Lists all users", run: Some(auth::user_list), ..Command::EMPTY },
         Command {
             usage: "passwd <user name> [options]",
-            short: "Changes the password of a user",
+            short: "Changes password of user",
             flags: auth::USER_PASSWD_FLAGS,
             run: Some(auth::user_passwd),
             ..Command::EMPTY
         },
         Command {
             usage: "grant-role <user name> <role name>",
-            short: "Gives a user a role",
+            short: "Grants a role to a user",
             run: Some(auth::user_grant_role),
             ..Command::EMPTY
         },
         Command {
             usage: "revoke-role <user name> <role name>",
-            short: "Takes a role from a user",
+            short: "Revokes a role from a user",
             run: Some(auth::user_revoke_role),
             ..Command::EMPTY
         },
@@ -506,33 +490,33 @@ const USER: Command = Command {
 
 const ROLE: Command = Command {
     usage: "role",
-    short: "Roles and their permissions; see `etcdctl role --help`",
+    short: "Role related commands. Use `etcdctl role --help` to see subcommands",
     group: AUTHENTICATION,
     commands: &[
-        Command { usage: "add <role name>", short: "Adds a role", run: Some(auth::role_add), ..Command::EMPTY },
+        Command { usage: "add <role name>", short: "Adds a new role", run: Some(auth::role_add), ..Command::EMPTY },
         Command {
             usage: "delete <role name>",
-            short: "Removes a role",
+            short: "Deletes a role",
             run: Some(auth::role_delete),
             ..Command::EMPTY
         },
         Command {
             usage: "get <role name>",
-            short: "Prints the permissions of a role",
+            short: "Gets detailed information of a role",
             run: Some(auth::role_get),
             ..Command::EMPTY
         },
-        Command { usage: "list", short: "Lists the roles", run: Some(auth::role_list), ..Command::EMPTY },
+        Command { usage: "list", short: "Lists all roles", run: Some(auth::role_list), ..Command::EMPTY },
         Command {
             usage: "grant-permission [options] <role name> <permission type> <key> [endkey]",
-            short: "Lets a role read, write or readwrite a key, or a range of keys",
+            short: "Grants a key to a role",
             flags: auth::PERMISSION_FLAGS,
             run: Some(auth::role_grant_permission),
             ..Command::EMPTY
         },
         Command {
             usage: "revoke-permission <role name> <key> [endkey]",
-            short: "Takes a permission from a role",
+            short: "Revokes a key from a role",
             flags: auth::PERMISSION_FLAGS,
             run: Some(auth::role_revoke_permission),
             ..Command::EMPTY

@@ -1,4 +1,4 @@
-//! `lock` and `elect`: clientv3's recipes, held until a signal comes, a command ends or the lease is lost.
+//! The `lock` and `elect` commands. The lock or leadership is held until a signal arrives, the child command exits or the lease is lost.
 
 use crate::globals::Ctl;
 use crate::kv::failed;
@@ -19,31 +19,31 @@ use tokio::process::Command;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Flags of `lock`.
-pub static LOCK_FLAGS: &[Flag] = &[Flag::new("ttl", Kind::Int, "10", "seconds that the lock outlives its holder")];
+pub static LOCK_FLAGS: &[Flag] = &[Flag::new("ttl", Kind::Int, "10", "timeout for session")];
 /// Flags of `elect`.
-pub static ELECT_FLAGS: &[Flag] = &[Flag::switch("listen", "only print who leads").short('l')];
-/// Seconds that a leader's key outlives its process (clientv3 `defaultSessionTTL`).
+pub static ELECT_FLAGS: &[Flag] = &[Flag::switch("listen", "observation mode").short('l')];
+/// Session TTL of `elect`, in seconds: how long a crashed leader's key remains (clientv3's `defaultSessionTTL`).
 const ELECTION_TTL: i64 = 60;
 
 const EXPIRED: &str = "session expired";
 
-/// SIGINT or SIGTERM.
+/// Listens for SIGINT and SIGTERM.
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
 }
 
 impl Signals {
-    /// From now on these signals do no more than end [`Signals::come`].
+    /// Installs the signal handlers. From then on, the signals wake `recv` instead of terminating the process.
     ///
     /// # Errors
-    /// The system refuses.
+    /// Fails if a handler cannot be installed.
     pub fn listen() -> Result<Signals, Exit> {
         let listen = |kind| signal(kind).map_err(|e| Exit::error(format!("cannot wait for signals: {e}")));
         Ok(Signals { interrupt: listen(SignalKind::interrupt())?, terminate: listen(SignalKind::terminate())? })
     }
 
-    /// Waits for one of them.
+    /// Waits for SIGINT or SIGTERM.
     pub async fn come(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
@@ -52,7 +52,7 @@ impl Signals {
     }
 }
 
-/// `lock NAME [command …]`.
+/// Runs `lock NAME [command …]`.
 pub fn lock(call: &mut Call) -> Result<(), Exit> {
     if call.args().is_empty() {
         return Err(Exit::arguments("lock takes a lock name argument and an optional command to execute"));
@@ -90,7 +90,7 @@ pub fn lock(call: &mut Call) -> Result<(), Exit> {
                 () = session.until_expired() => return Err(Exit::error(EXPIRED)),
             },
         };
-        // The lease ends by itself where it can't be revoked.
+        // If the revoke fails, the lease will expire.
         let _ = ctl.in_time(session.close()).await;
         outcome
     })
@@ -117,8 +117,7 @@ fn locked_command(mutex: &Mutex<'_>, revision: i64, program: &[u8], arguments: &
     command
 }
 
-/// Runs a command to its end, also when the lock is lost meanwhile: only the command knows what it has half done. Its failure
-/// counts, then that of the unlocking.
+/// Runs the child command to completion even if the lock is lost, because killing it could leave its work half done. The command's failure takes precedence over an unlock failure.
 async fn run_locked(
     ctl: &Ctl,
     session: &Session,
@@ -131,7 +130,7 @@ async fn run_locked(
         tokio::select! {
             status = &mut running => status,
             () = session.until_expired() => {
-                tell(format!("Warning: {EXPIRED}: others may hold the lock now; waiting for the command to end"));
+                tell(format!("Warning: {EXPIRED}: another client may hold the lock now; waiting for the command to exit"));
                 running.await
             }
         }
@@ -147,7 +146,7 @@ async fn run_locked(
     }
 }
 
-/// Go's words for a command that did not run or did not succeed.
+/// Returns Go's error text for a child command that failed to start or exited unsuccessfully.
 pub fn why_it_failed(program: &[u8], status: &io::Result<ExitStatus>) -> Option<String> {
     match status {
         Ok(status) if status.success() => None,
@@ -177,7 +176,7 @@ fn signal_name(signal: i32) -> String {
     }
 }
 
-/// `elect NAME [proposal]`.
+/// Runs `elect NAME [proposal]`.
 pub fn elect(call: &mut Call) -> Result<(), Exit> {
     let count = call.args().len();
     if count != 1 && count != 2 {
@@ -225,7 +224,7 @@ fn campaign(ctl: &Ctl, name: &str, proposal: Bytes) -> Result<(), Exit> {
             outcome = lead(ctl, &election, proposal, &mut signals) => outcome,
             () = session.until_expired() => return Err(Exit::error("elect: session expired")),
         };
-        // The lease ends by itself where it can't be revoked.
+        // If the revoke fails, the lease will expire.
         let _ = ctl.in_time(session.close()).await;
         outcome
     })

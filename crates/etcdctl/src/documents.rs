@@ -1,37 +1,34 @@
-//! The manual page, from the table of commands.
+//! Generates the etcdctl man page from the command tree.
 
 use crate::PROGRAM;
 use cobra::manual::{Page, manual};
 
 const PAGE: Page = Page {
-    about: "asks and changes an etcd cluster",
+    about: "command line client for etcd",
     description: &[
-        "Reads and writes keys, watches them, holds leases, locks and elections, and looks after members, snapshots, alarms, \
-         users and roles of a running cluster. Files of members that are stopped are etcdutl's business.",
-        "Endpoints are tried one after the other. Options go before or behind the command; a value that begins with a hyphen \
-         needs -- before it.",
+        "Reads, writes and watches keys, manages leases, locks and elections, and administers the members, snapshots, alarms, users and roles of a running cluster. Use etcdutl to operate on the files of a stopped member.",
+        "Endpoints are tried in turn. Options may come before or after the command. Put -- before an argument that starts with a hyphen.",
     ],
     environment: &[
         (
             "ETCDCTL_*",
-            "Each option has a variable: ETCDCTL_ and its name in capitals, with _ for -, such as ETCDCTL_ENDPOINTS. An option \
-             on the command line wins.",
+            "Each global option can be set by an environment variable: ETCDCTL_ followed by the option name in upper case, with - replaced by _. An example is ETCDCTL_ENDPOINTS. The command line takes precedence.",
         ),
-        ("ETCDCTL_API", "Chose the API once. 3 is all there is."),
+        ("ETCDCTL_API", "Obsolete. Only API version 3 is supported."),
     ],
     exit: &[
-        ("0", "Done."),
-        ("1", "The cluster refused, or could not be reached in time; or the command line is no good."),
-        ("2", "No client could be made: no endpoints, a login that failed."),
-        ("3", "Bad input: lines of txn and watch, keys in the way of a check."),
-        ("4", "An output format or an order that is not there."),
-        ("5", "The server ended a watch, or a snapshot could not be saved."),
-        ("128", "Wrong arguments."),
+        ("0", "Success."),
+        ("1", "The cluster rejected the request or was not reached in time, or the command line is invalid."),
+        ("2", "The client could not be created, for example because there are no endpoints or authentication failed."),
+        ("3", "Invalid input to txn or watch, or existing keys under the prefix of a check."),
+        ("4", "Unsupported output format or sort order."),
+        ("5", "The server canceled a watch, or a snapshot could not be saved."),
+        ("128", "Invalid arguments."),
     ],
     see_also: &["etcd", "etcdutl"],
 };
 
-/// `etcdctl.1`.
+/// Returns the contents of the man page `etcdctl.1`.
 pub fn page() -> String {
     manual(&PROGRAM, env!("CARGO_PKG_VERSION"), &PAGE)
 }

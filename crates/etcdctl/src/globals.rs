@@ -1,8 +1,6 @@
-//! Global flags, their environment variables, and the client they describe.
+//! Global flags, their environment variables, and client setup.
 //!
-//! A variable counts as if its flag had been given. Two rules are kinder than Go's 3.7.5, because tutorials and control
-//! planes type just that (walkthroughs W1 and W4): a flag that stands beside its variable wins with a warning, where Go
-//! ends with code 1; and `ETCDCTL_API=3`, which chose the API long ago, is silent.
+//! Setting a variable is equivalent to passing its flag. Two rules are more lenient than in Go's etcdctl 3.7.5, because tutorials and control planes rely on them. If both a flag and its variable are set, the flag wins with a warning, whereas Go exits with code 1. The obsolete `ETCDCTL_API=3` is accepted silently.
 
 use crate::hints::{self, Asked};
 use crate::log;
@@ -17,12 +15,12 @@ use std::time::Duration;
 use tokio::runtime::Runtime;
 
 const PREFIX: &str = "ETCDCTL_";
-/// The name that failed attempts are logged under.
+/// Logger name under which failed call attempts are logged.
 const LOGGER: &str = "etcd-client";
-/// gRPC's own limit on what a client takes (`math.MaxInt32`).
+/// Default maximum response size, as in Go's client (`math.MaxInt32`).
 const RECV_BYTES_DEFAULT: i64 = i32::MAX as i64;
 const SEND_BYTES_DEFAULT: i64 = 2 << 20;
-/// Beyond `--command-timeout`, a command that has no limit is told what is wrong.
+/// Delay after `--command-timeout` before a command without a timeout prints hints about failing endpoints.
 const SILENCE: Duration = Duration::from_secs(1);
 /// Stands for `--command-timeout=0`: ten years, which can be added to any instant without overflow. Go's `txn`, `user`
 /// and `role` commands never time out, so there must be a way to turn the limit off.
@@ -30,68 +28,67 @@ const NO_TIMEOUT: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 
 /// The global flags. Hidden from help texts; `etcdctl options` shows them.
 pub static FLAGS: &[Flag] = &[
-    Flag::new("endpoints", Kind::List, "127.0.0.1:2379", "addresses of the cluster's members").hidden(),
-    Flag::switch("debug", "print the effective options and more of what the client does").hidden(),
-    Flag::new("write-out", Kind::Text, "simple", "output format: fields, json, protobuf, simple or table")
+    Flag::new("endpoints", Kind::List, "127.0.0.1:2379", "gRPC endpoints").hidden(),
+    Flag::switch("debug", "enable client-side debug logging").hidden(),
+    Flag::new("write-out", Kind::Text, "simple", "set the output format (fields, json, protobuf, simple, table)")
         .short('w')
         .offers(&["fields", "json", "protobuf", "simple", "table"])
         .hidden(),
-    Flag::switch("hex", "print byte strings in hexadecimal").hidden(),
-    Flag::new("dial-timeout", Kind::Duration, "2s", "how long a connection may take (0: no limit)").hidden(),
-    Flag::new("command-timeout", Kind::Duration, "5s", "how long a short command may take (0: no limit)").hidden(),
-    Flag::new("keepalive-time", Kind::Duration, "2s", "interval of pings on a connection (0: no pings)").hidden(),
-    Flag::new("keepalive-timeout", Kind::Duration, "6s", "how long a ping's answer may take").hidden(),
-    Flag::new("max-request-bytes", Kind::Int, "0", "largest request that is sent, bytes (0: 2 MiB)").hidden(),
-    Flag::new("max-recv-bytes", Kind::Int, "0", "largest answer that is taken, bytes (0: 2 GiB)").hidden(),
-    Flag::new("insecure-transport", Kind::Bool, "true", "speak plain text where nothing asks for TLS").hidden(),
-    Flag::new("insecure-discovery", Kind::Bool, "true", "take plain-text endpoints from DNS").hidden(),
-    Flag::switch("insecure-skip-tls-verify", "do not check the server's certificate (for tests only)").hidden(),
-    Flag::new("cert", Kind::Text, "", "file of the client's TLS certificate").hidden(),
-    Flag::new("key", Kind::Text, "", "file of the client's TLS key").hidden(),
-    Flag::new("cacert", Kind::Text, "", "file of the authorities that sign the servers' certificates").hidden(),
-    Flag::new("cert-file", Kind::Text, "", "old name of --cert").hidden(),
-    Flag::new("key-file", Kind::Text, "", "old name of --key").hidden(),
-    Flag::new("ca-file", Kind::Text, "", "old name of --cacert").hidden(),
-    Flag::new("auth-jwt-token", Kind::Text, "", "token to authenticate with, instead of --user").hidden(),
-    Flag::new("user", Kind::Text, "", "name[:password] to authenticate with").hidden(),
-    Flag::new("password", Kind::Text, "", "password to authenticate with; --user is then the name alone").hidden(),
-    Flag::new("discovery-srv", Kind::Text, "", "domain whose SRV records name the endpoints").short('d').hidden(),
-    Flag::new("discovery-srv-name", Kind::Text, "", "service name for --discovery-srv").hidden(),
+    Flag::switch("hex", "print byte strings as hex encoded strings").hidden(),
+    Flag::new("dial-timeout", Kind::Duration, "2s", "dial timeout for client connections").hidden(),
+    Flag::new("command-timeout", Kind::Duration, "5s", "timeout for short running command (excluding dial timeout); 0 disables it").hidden(),
+    Flag::new("keepalive-time", Kind::Duration, "2s", "keepalive time for client connections").hidden(),
+    Flag::new("keepalive-timeout", Kind::Duration, "6s", "keepalive timeout for client connections").hidden(),
+    Flag::new("max-request-bytes", Kind::Int, "0", "client-side request send limit in bytes (if 0, it defaults to 2.0 MiB (2 * 1024 * 1024).)").hidden(),
+    Flag::new("max-recv-bytes", Kind::Int, "0", "client-side response receive limit in bytes (if 0, it defaults to \"math.MaxInt32\")").hidden(),
+    Flag::new("insecure-transport", Kind::Bool, "true", "disable transport security for client connections").hidden(),
+    Flag::new("insecure-discovery", Kind::Bool, "true", "accept insecure SRV records describing cluster endpoints").hidden(),
+    Flag::switch("insecure-skip-tls-verify", "skip server certificate verification (CAUTION: this option should be enabled only for testing purposes)").hidden(),
+    Flag::new("cert", Kind::Text, "", "identify secure client using this TLS certificate file").hidden(),
+    Flag::new("key", Kind::Text, "", "identify secure client using this TLS key file").hidden(),
+    Flag::new("cacert", Kind::Text, "", "verify certificates of TLS-enabled secure servers using this CA bundle").hidden(),
+    Flag::new("cert-file", Kind::Text, "", "deprecated alias of --cert").hidden(),
+    Flag::new("key-file", Kind::Text, "", "deprecated alias of --key").hidden(),
+    Flag::new("ca-file", Kind::Text, "", "deprecated alias of --cacert").hidden(),
+    Flag::new("auth-jwt-token", Kind::Text, "", "JWT token used for authentication (if this option is used, --user and --password should not be set)").hidden(),
+    Flag::new("user", Kind::Text, "", "username[:password] for authentication (prompt if password is not supplied)").hidden(),
+    Flag::new("password", Kind::Text, "", "password for authentication (if this option is used, --user option shouldn't include password)").hidden(),
+    Flag::new("discovery-srv", Kind::Text, "", "domain name to query for SRV records describing cluster endpoints").short('d').hidden(),
+    Flag::new("discovery-srv-name", Kind::Text, "", "service name to query when using DNS discovery").hidden(),
 ];
 
-/// What a command needs: a runtime, a client, a display.
+/// Execution context of a command: the async runtime, the client and the output settings.
 pub struct Ctl {
     runtime: Runtime,
     pub client: Client,
     pub display: Display,
-    /// How the client was set up, for whoever explains a failure.
+    /// The client configuration and command line, used to generate hints on failure.
     pub asked: Asked,
     timeout: Duration,
     timeout_given: bool,
 }
 
 impl Ctl {
-    /// Reads the environment and sets the client up.
+    /// Applies the environment variables and creates the client.
     ///
     /// # Errors
-    /// Whatever is wrong with the flags, in etcdctl's order and with its codes.
+    /// Fails on invalid flags. The order of the checks and the exit codes match Go's etcdctl.
     pub fn open(call: &mut Call) -> Result<Ctl, Exit> {
         Ctl::open_logging_as(call, LOGGER)
     }
 
-    /// The same for who looks at members one by one. Without a leader nobody can log in, and that is when one has to look:
-    /// then it goes on, and logs in where it is refused.
+    /// Like `open`, for commands that inspect individual members and must work without a leader. Login needs a leader, so a login that cannot complete is deferred until a request is rejected.
     ///
     /// # Errors
-    /// As [`Ctl::open`], but for a login that nobody answered.
+    /// Fails like [`Ctl::open`], except when the login times out or there is no leader.
     pub fn open_to_look(call: &mut Call) -> Result<Ctl, Exit> {
         Ctl::set_up_to_look(call, Some(LOGGER))
     }
 
-    /// The same for who finds out himself what does not answer: failed attempts are not logged.
+    /// Like `open_lenient`, but does not log failed attempts. For commands that report unreachable members themselves.
     ///
     /// # Errors
-    /// As [`Ctl::open_to_look`].
+    /// Fails like `open_lenient`.
     pub fn open_to_examine(call: &mut Call) -> Result<Ctl, Exit> {
         Ctl::set_up_to_look(call, None)
     }
@@ -105,10 +102,10 @@ impl Ctl {
         })
     }
 
-    /// The same; failed attempts are logged under another name.
+    /// Like `open`, but logs failed attempts under the name `logger`.
     ///
     /// # Errors
-    /// As [`Ctl::open`].
+    /// Fails like [`Ctl::open`].
     pub fn open_logging_as(call: &mut Call, logger: &'static str) -> Result<Ctl, Exit> {
         Ctl::set_up(call, Some(logger), Client::connect)
     }
@@ -119,7 +116,7 @@ impl Ctl {
         connect: impl FnOnce(Config) -> F,
     ) -> Result<Ctl, Exit> {
         let mut old_names = OLD_NAMES.to_vec();
-        // What was typed wins over all variables, also under its old name.
+        // Command line flags override environment variables, even when given under a deprecated alias.
         from_old_names(call, &mut old_names, |flag| format!("--{flag}"));
         let typed = hints::typed(&call.given, "");
         from_environment(call);
@@ -138,7 +135,7 @@ impl Ctl {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(|e| Exit::with(2, format!("cannot start: {e}")))?;
+            .map_err(|e| Exit::with(2, format!("failed to start the async runtime: {e}")))?;
         let timeout = match go::clamp(given.nanoseconds("command-timeout")) {
             Duration::ZERO => NO_TIMEOUT,
             timeout => timeout,
@@ -152,10 +149,10 @@ impl Ctl {
         Ok(Ctl { runtime, client, display, asked, timeout, timeout_given })
     }
 
-    /// A client of another cluster. Its TLS is described by flags with this prefix, all else by the global ones.
+    /// Connects to a second cluster. TLS settings come from the flags that start with `prefix`, and all others from the global flags.
     ///
     /// # Errors
-    /// As [`Ctl::open`].
+    /// Fails like [`Ctl::open`].
     pub fn client_of_other(
         &self,
         given: &Parsed,
@@ -170,11 +167,11 @@ impl Ctl {
         self.block_on(Client::connect(config)).map_err(unconnected)
     }
 
-    /// Runs to the end. Who waits for longer than commands with a limit do is told what is wrong with the endpoints.
+    /// Runs `future` to completion. Prints hints about failing endpoints if it runs longer than the command timeout.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         let told = async {
             loop {
-                // Commands with a limit have failed by then, and say so themselves.
+                // A command with a timeout has failed by then, and prints its hints on exit.
                 tokio::time::sleep(self.timeout.saturating_add(SILENCE)).await;
                 hints::print_meanwhile().await;
             }
@@ -183,22 +180,22 @@ impl Ctl {
             tokio::select! {
                 biased;
                 done = future => done,
-                () = told => unreachable!("it never ends"),
+                () = told => unreachable!("the hint loop never returns"),
             }
         })
     }
 
-    /// Runs to the end, for who tells everything himself.
+    /// Runs `future` to completion without printing hints.
     pub fn block_on_quietly<T>(&self, future: impl Future<Output = T>) -> T {
         self.runtime.block_on(future)
     }
 
-    /// A client whose calls end with `--command-timeout`, counted from now.
+    /// Returns a client whose deadline is `--command-timeout` from now.
     pub fn timed(&self) -> Client {
         self.client.with_timeout(self.timeout)
     }
 
-    /// The time that one command may take.
+    /// Returns the command timeout.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
@@ -208,23 +205,23 @@ impl Ctl {
         self.timeout_given
     }
 
-    /// Waits for something no longer than one command may take.
+    /// Runs `future`, failing with `DeadlineExceeded` after the command timeout.
     pub async fn in_time<T>(&self, what: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         tokio::time::timeout(self.timeout, what).await.unwrap_or(Err(Error::DeadlineExceeded))
     }
 
-    /// The same for commands that take as long as they take unless a limit is asked for.
+    /// Returns a client that has a deadline only if the user set `--command-timeout`.
     pub fn timed_if_asked(&self) -> Client {
         if self.timeout_given { self.timed() } else { self.client.clone() }
     }
 }
 
-/// The environment variable of a flag.
+/// Returns the name of the environment variable for a flag.
 fn variable_of(flag: &str) -> String {
     format!("{PREFIX}{}", flag.to_ascii_uppercase().replace('-', "_"))
 }
 
-/// Sets flags from their variables; warns of variables that name no flag, or one that was given too.
+/// Sets flags from `ETCDCTL_*` variables. Warns about unknown variables and about variables shadowed by a flag.
 fn from_environment(call: &mut Call) {
     let mut inherited: Vec<&'static Flag> = Vec::new();
     if let Some((_, parents)) = call.path.split_last() {
@@ -239,7 +236,7 @@ fn from_environment(call: &mut Call) {
         if name == "ETCDCTL_API" {
             if !["", "3"].contains(&value.as_str()) {
                 tell(format!(
-                    "Warning: ETCDCTL_API={value}: the v2 API is gone, and keys written with it are not seen; this is v3"
+                    "Warning: ETCDCTL_API={value}: the v2 API has been removed and its keys are not accessible; using v3"
                 ));
             }
             continue;
@@ -269,31 +266,30 @@ fn from_environment(call: &mut Call) {
     }
 }
 
-/// What becomes of a flag whose variable can't be read. Go takes it for zero, without a word: a limit of 5 without a unit is no
-/// time at all there, and most commands do not look at it; here all do.
+/// Warns about an environment variable with an invalid value and falls back to the flag's default. Go silently uses zero instead, so a timeout of `5` without a unit becomes 0. That would matter more here, because all commands use the timeout.
 fn unreadable(call: &mut Call, flag: &'static Flag, variable: &str, why: &str) {
     let kept = match flag.kind {
-        // As with Go: of each of these false is the safe one.
+        // As in Go, use `false`, which is the safe value of every boolean flag.
         Kind::Bool => {
             call.given.set(flag, Value::Bool(false));
             "false"
         }
         _ => flag.default,
     };
-    tell(format!("Warning: {variable} can't be read ({why}); --{} is {kept}", flag.name));
+    tell(format!("Warning: {variable} is invalid ({why}); --{} is {kept}", flag.name));
 }
 
-/// Names that tutorials of etcd's first years have (walkthrough W5).
+/// Deprecated flag names that old tutorials still use, each with its current name.
 const OLD_NAMES: [(&str, &str); 3] = [("cert-file", "cert"), ("key-file", "key"), ("ca-file", "cacert")];
 
-/// Takes old names for today's where those are not given, and strikes them off the list. `shown`: how a flag was spelt.
+/// Copies the value of each deprecated alias to its current flag, unless that is set, and removes the alias from `names`. `display_name` formats a flag name for the warning.
 fn from_old_names(call: &mut Call, names: &mut Vec<(&str, &str)>, shown: impl Fn(&str) -> String) {
     names.retain(|(old, new)| {
         let text = call.given.text(old).to_owned();
         if text.is_empty() {
             return true;
         }
-        tell(format!("Warning: {} is an old name of {}", shown(old), shown(new)));
+        tell(format!("Warning: {} is a deprecated alias of {}", shown(old), shown(new)));
         if let Some(flag) = FLAGS.iter().find(|flag| flag.name == *new && !call.given.was_given(new)) {
             call.given.set(flag, Value::Text(text));
         }
@@ -315,7 +311,7 @@ fn debug_dump(call: &Call) {
             Some(Value::List(list)) => format!("[{}]", list.join(",")),
             None => String::new(),
         };
-        // Go's prints them; what is printed here ends in tickets.
+        // Mask passwords, unlike Go's etcdctl, because this output gets pasted into bug reports.
         let value = match (flag.name, value.split_once(':')) {
             ("user", Some((name, _))) => format!("{name}:***"),
             ("password", _) if !value.is_empty() => "***".to_owned(),
@@ -325,7 +321,7 @@ fn debug_dump(call: &Call) {
     }
 }
 
-/// Limits, timeouts and the log of a client.
+/// Builds a client configuration with the size limits, timeouts and logging from the flags.
 fn settings(given: &Parsed, endpoints: Vec<String>, logger: Option<&'static str>) -> Result<Config, Exit> {
     let (send_bytes_max, recv_bytes_max) = limits(given)?;
     Ok(Config {
@@ -344,7 +340,7 @@ fn unconnected(why: Error) -> Exit {
     Exit::with(2, why.to_string())
 }
 
-/// Those that DNS names, where it is asked and names any, else those that the flag names.
+/// Returns the endpoints discovered through `--discovery-srv`, or `--endpoints` if there are none.
 fn endpoints(given: &Parsed) -> Result<Vec<String>, Exit> {
     let domain = given.text("discovery-srv");
     let mut found = match domain {
@@ -380,7 +376,7 @@ fn refuse_what_is_wrong(given: &Parsed) -> Result<(), Exit> {
     check_tls_files(given, "")
 }
 
-/// The files that `--cert`, `--key` and `--cacert` name, with `prefix` before these names.
+/// Validates the files given by `--cert`, `--key` and `--cacert`. `prefix` is prepended to the flag names.
 fn check_tls_files(given: &Parsed, prefix: &str) -> Result<(), Exit> {
     let [cert, key, cacert] = ["cert", "key", "cacert"].map(|name| given.text(&format!("{prefix}{name}")));
     if cert.is_empty() != key.is_empty() {
@@ -396,17 +392,17 @@ fn check_tls_files(given: &Parsed, prefix: &str) -> Result<(), Exit> {
     }
 }
 
-/// What the flags with `prefix` say of TLS; `None`: nothing, so that a scheme has to ask for it.
+/// Returns the TLS settings from the flags that start with `prefix`. Returns `None` if none is set, which leaves the choice to the endpoint's scheme.
 fn tls(given: &Parsed, prefix: &str) -> Option<tls::Settings> {
     let text = |name: &str| given.text(&format!("{prefix}{name}")).to_owned();
-    // Of another cluster it can't be said.
+    // There is no such flag for a mirror's destination.
     let skip_verify = prefix.is_empty() && given.is_true("insecure-skip-tls-verify");
     let settings = tls::Settings {
         cert: text("cert"),
         key: text("key"),
         trusted_ca: text("cacert"),
         skip_verify,
-        // What DNS names is trusted no further than the domain's certificate.
+        // DNS can be spoofed, so discovered endpoints must have a certificate for the discovery domain.
         server_name: Some(given.text("discovery-srv").to_owned())
             .filter(|domain| prefix.is_empty() && !domain.is_empty() && !given.is_true("insecure-discovery")),
         ..tls::Settings::default()
@@ -427,7 +423,7 @@ fn user(given: &Parsed) -> Result<Option<(String, String)>, Exit> {
     }
     match user.split_once(':') {
         Some((name, password)) => Ok(Some((name.to_owned(), password.to_owned()))),
-        // Who types nothing goes without, as with Go.
+        // As in Go, an empty password means no authentication.
         None => Ok(Some((user.to_owned(), prompt::password("Password: ")?)).filter(|(_, typed)| !typed.is_empty())),
     }
 }

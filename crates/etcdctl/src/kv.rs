@@ -1,4 +1,4 @@
-//! `get`, `put`, `del`, `compaction`: from words to requests. The same readers serve the lines of `txn`.
+//! The `get`, `put`, `del` and `compaction` commands. `txn` reuses their argument parsers.
 
 use crate::globals::Ctl;
 use crate::output::{Answer, Format};
@@ -11,59 +11,59 @@ use pb::range_request::{SortOrder, SortTarget};
 use std::io::Read as _;
 use std::time::Duration;
 
-/// A value from standard input is read up to this size; a server takes far less.
+/// Maximum size of a value read from standard input, in bytes. Servers accept far less.
 const STDIN_BYTES_MAX: u64 = 1 << 30;
-/// How long `del a b` lets its user think.
+/// Delay before `del a b` deletes a range, which gives the user time to cancel.
 pub const RANGE_WARNING_WAIT: Duration = Duration::from_secs(2);
 
 /// Flags of `get`.
 pub static GET_FLAGS: &[Flag] = &[
-    Flag::new("consistency", Kind::Text, "l", "l: linearizable, the newest state; s: serializable, this member's")
+    Flag::new("consistency", Kind::Text, "l", "Linearizable(l) or Serializable(s)")
         .offers(&["l", "s"]),
-    Flag::new("order", Kind::Text, "", "order of the results: ASCEND (unless told otherwise) or DESCEND")
+    Flag::new("order", Kind::Text, "", "Order of results; ASCEND or DESCEND (ASCEND by default)")
         .offers(&["ASCEND", "DESCEND"]),
-    Flag::new("sort-by", Kind::Text, "", "what the order is by: CREATE, KEY, MODIFY, VALUE or VERSION")
+    Flag::new("sort-by", Kind::Text, "", "Sort target; CREATE, KEY, MODIFY, VALUE, or VERSION")
         .offers(&["CREATE", "KEY", "MODIFY", "VALUE", "VERSION"]),
-    Flag::new("limit", Kind::Int, "0", "most results"),
-    Flag::switch("prefix", "all keys that begin with the given one"),
-    Flag::switch("from-key", "all keys from the given one on, byte by byte"),
-    Flag::new("rev", Kind::Int, "0", "revision to read at"),
-    Flag::switch("keys-only", "print no values"),
-    Flag::switch("count-only", "ask for the count alone"),
-    Flag::switch("print-value-only", "print no keys (format \"simple\" only)"),
-    Flag::new("min-create-rev", Kind::Int, "0", "only keys created at this revision or later"),
-    Flag::new("max-create-rev", Kind::Int, "0", "only keys created at this revision or earlier"),
-    Flag::new("min-mod-rev", Kind::Int, "0", "only keys changed last at this revision or later"),
-    Flag::new("max-mod-rev", Kind::Int, "0", "only keys changed last at this revision or earlier"),
-    Flag::switch("stream", "let the server send the results in pieces"),
+    Flag::new("limit", Kind::Int, "0", "Maximum number of results"),
+    Flag::switch("prefix", "Get keys with matching prefix"),
+    Flag::switch("from-key", "Get keys that are greater than or equal to the given key using byte compare"),
+    Flag::new("rev", Kind::Int, "0", "Specify the kv revision"),
+    Flag::switch("keys-only", "Get only the keys"),
+    Flag::switch("count-only", "Get only the count"),
+    Flag::switch("print-value-only", "Only write values when using the \"simple\" output format"),
+    Flag::new("min-create-rev", Kind::Int, "0", "Minimum create revision"),
+    Flag::new("max-create-rev", Kind::Int, "0", "Maximum create revision"),
+    Flag::new("min-mod-rev", Kind::Int, "0", "Minimum modification revision"),
+    Flag::new("max-mod-rev", Kind::Int, "0", "Maximum modification revision"),
+    Flag::switch("stream", "Use the RangeStream RPC"),
 ];
 /// Flags of `put`.
 pub static PUT_FLAGS: &[Flag] = &[
-    Flag::new("lease", Kind::Text, "0", "id of the lease to attach the key to, in hexadecimal"),
-    Flag::switch("prev-kv", "print what was there before"),
-    Flag::switch("ignore-value", "keep the value, change the lease"),
-    Flag::switch("ignore-lease", "keep the lease, change the value"),
+    Flag::new("lease", Kind::Text, "0", "lease ID (in hexadecimal) to attach to the key"),
+    Flag::switch("prev-kv", "return the previous key-value pair before modification"),
+    Flag::switch("ignore-value", "updates the key using its current value"),
+    Flag::switch("ignore-lease", "updates the key using its current lease"),
 ];
 /// Flags of `del`.
 pub static DEL_FLAGS: &[Flag] = &[
-    Flag::switch("prefix", "all keys that begin with the given one"),
-    Flag::switch("prev-kv", "print what was deleted"),
-    Flag::switch("from-key", "all keys from the given one on, byte by byte"),
-    Flag::switch("range", "delete from the first key up to the second; silences the warning"),
+    Flag::switch("prefix", "delete keys with matching prefix"),
+    Flag::switch("prev-kv", "return deleted key-value pairs"),
+    Flag::switch("from-key", "delete keys that are greater than or equal to the given key using byte compare"),
+    Flag::switch("range", "delete range of keys"),
 ];
 /// Flags of `compaction`.
 pub static COMPACTION_FLAGS: &[Flag] =
-    &[Flag::switch("physical", "wait until old revisions are removed from the disk")];
+    &[Flag::switch("physical", "'true' to wait for compaction to physically remove all old revisions")];
 
 const BOTH_RANGES: &str = "`--prefix` and `--from-key` cannot be set at the same time, choose one";
 const RANGE_AND_END: &str = "too many arguments, only accept one argument when `--prefix` or `--from-key` is set";
 
-/// An error of a request: code 1.
+/// Converts a request error to an exit with code 1.
 pub fn failed(e: Error) -> Exit {
     Exit::error(e)
 }
 
-/// Key and range end as the flags `--prefix` and `--from-key` have them.
+/// Returns the key and range end from the arguments, applying `--prefix` and `--from-key`.
 fn key_range(given: &Parsed) -> Result<(Bytes, Bytes), Exit> {
     let word = |at: usize| given.args.get(at).map(|w| Bytes::copy_from_slice(w)).unwrap_or_default();
     let (prefix, from_key) = (given.is_true("prefix"), given.is_true("from-key"));
@@ -79,10 +79,10 @@ fn key_range(given: &Parsed) -> Result<(Bytes, Bytes), Exit> {
     }
 }
 
-/// Reads the words of a `get`.
+/// Builds a range request from the arguments of `get`.
 ///
 /// # Errors
-/// Wrong arguments (128) or a wrong choice (4).
+/// Exits with code 128 for invalid arguments and 4 for an unsupported flag value.
 pub fn range_request(given: &Parsed) -> Result<pb::RangeRequest, Exit> {
     if given.args.is_empty() {
         return Err(Exit::arguments("get command needs one argument as key and an optional argument as range_end"));
@@ -135,7 +135,7 @@ fn sort(given: &Parsed) -> Result<(SortOrder, SortTarget), Exit> {
         _ => return Err(Exit::feature(format!("bad sort target {}", given.text("sort-by")))),
     };
     match (order, target) {
-        // That is the order of the store.
+        // The store already returns keys in ascending order.
         (SortOrder::Ascend, SortTarget::Key) => Ok((SortOrder::None, SortTarget::Key)),
         sorted => Ok(sorted),
     }
@@ -151,7 +151,7 @@ fn revision_bounds(given: &Parsed) -> Result<(), Exit> {
     Ok(())
 }
 
-/// `get`.
+/// Runs `get`.
 pub fn get(call: &mut Call) -> Result<(), Exit> {
     let request = range_request(&call.given)?;
     let ctl = Ctl::open(call)?;
@@ -174,7 +174,7 @@ pub fn get(call: &mut Call) -> Result<(), Exit> {
     display.show(Answer::Get(&response))
 }
 
-/// The pieces put together: header, count and more of the last one, which has them.
+/// Reads a range with the RangeStream RPC and merges the chunks. The last chunk carries `header`, `count` and `more`.
 async fn range_in_pieces(client: &Client, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
     let mut stream = client.range_stream(request).await?;
     let mut whole = pb::RangeResponse::default();
@@ -188,10 +188,10 @@ async fn range_in_pieces(client: &Client, request: pb::RangeRequest) -> Result<p
     Ok(whole)
 }
 
-/// Reads the words of a `put`; `stdin` gives the value where the words don't.
+/// Builds a put request from the arguments of `put`. Calls `stdin` for the value if the arguments have none.
 ///
 /// # Errors
-/// Wrong arguments: 128.
+/// Exits with code 128 for invalid arguments.
 pub fn put_request(given: &Parsed, stdin: impl FnOnce() -> Option<Vec<u8>>) -> Result<pb::PutRequest, Exit> {
     let Some(key) = given.args.first() else {
         return Err(Exit::arguments("put command needs 1 argument and input from stdin or 2 arguments"));
@@ -225,7 +225,7 @@ fn read_stdin() -> Option<Vec<u8>> {
     Some(value)
 }
 
-/// `put`.
+/// Runs `put`.
 pub fn put(call: &mut Call) -> Result<(), Exit> {
     let request = put_request(&call.given, read_stdin)?;
     let ctl = Ctl::open(call)?;
@@ -233,10 +233,10 @@ pub fn put(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::Put(&response))
 }
 
-/// Reads the words of a `del`. Warns of two keys without `--range`, and waits.
+/// Builds a delete request from the arguments of `del`. Given two keys without `--range`, warns and sleeps for `delay`.
 ///
 /// # Errors
-/// Wrong arguments: 128.
+/// Exits with code 128 for invalid arguments.
 pub fn delete_request(given: &Parsed, think: Duration) -> Result<pb::DeleteRangeRequest, Exit> {
     if given.args.is_empty() || given.args.len() > 2 {
         return Err(Exit::arguments("del command needs one argument as key and an optional argument as range_end"));
@@ -248,15 +248,14 @@ pub fn delete_request(given: &Parsed, think: Duration) -> Result<pb::DeleteRange
     if given.args.len() == 2 && !given.is_true("range") {
         let (from, to) = (go::quote(&key), go::quote(&range_end));
         tell(format!(
-            "Warning: deleting all keys from {from} up to {to}, not just these two. Give --range to say that you mean \
-             that and to get rid of the wait of 2 seconds"
+            "Warning: Keys between {from} and {to} will be deleted. Please interrupt the command within next 2 seconds to cancel. You can provide `--range` flag to avoid the delay."
         ));
         std::thread::sleep(think);
     }
     Ok(pb::DeleteRangeRequest { key, range_end, prev_kv: given.is_true("prev-kv") })
 }
 
-/// `del`.
+/// Runs `del`.
 pub fn del(call: &mut Call) -> Result<(), Exit> {
     let request = delete_request(&call.given, RANGE_WARNING_WAIT)?;
     let ctl = Ctl::open(call)?;
@@ -264,7 +263,7 @@ pub fn del(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::Del(&response))
 }
 
-/// `compaction`.
+/// Runs `compaction`.
 pub fn compaction(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("compaction command needs 1 argument"));

@@ -1,4 +1,4 @@
-//! `lease grant | revoke | timetolive | list | keep-alive`.
+//! The `lease` subcommands: `grant`, `revoke`, `timetolive`, `list` and `keep-alive`.
 
 use crate::globals::Ctl;
 use crate::output::{Answer, Format};
@@ -7,20 +7,20 @@ use client::Error;
 use cobra::{Call, Exit, Flag, print_line};
 
 /// Flags of `lease timetolive`.
-pub static TIME_TO_LIVE_FLAGS: &[Flag] = &[Flag::switch("keys", "list the keys that are attached to the lease")];
+pub static TIME_TO_LIVE_FLAGS: &[Flag] = &[Flag::switch("keys", "Get keys attached to this lease")];
 /// Flags of `lease keep-alive`.
-pub static KEEP_ALIVE_FLAGS: &[Flag] = &[Flag::switch("once", "renew the lease once and end")];
+pub static KEEP_ALIVE_FLAGS: &[Flag] = &[Flag::switch("once", "Resets the keep-alive time to its original value and exits immediately")];
 
 fn lease_id(word: &str) -> Result<i64, Exit> {
     go::parse_int(word, 16).map_err(|e| Exit::arguments(format!("bad lease ID arg ({e}), expecting ID in Hex")))
 }
 
-/// Errors of these commands have a code of their own.
+/// Converts a request error to an exit with code 2, which these lease commands use instead of 1.
 fn failed(e: Error) -> Exit {
     Exit::with(2, e.to_string())
 }
 
-/// `lease grant TTL`.
+/// Runs `lease grant TTL`.
 pub fn grant(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("lease grant command needs TTL argument"));
@@ -33,7 +33,7 @@ pub fn grant(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::Grant(&response))
 }
 
-/// `lease revoke ID`.
+/// Runs `lease revoke ID`.
 pub fn revoke(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("lease revoke command needs 1 argument"));
@@ -46,7 +46,7 @@ pub fn revoke(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::Revoke(id, &response))
 }
 
-/// `lease timetolive ID`.
+/// Runs `lease timetolive ID`.
 pub fn time_to_live(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("lease timetolive command needs lease ID as argument"));
@@ -59,14 +59,14 @@ pub fn time_to_live(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::TimeToLive(&response, keys))
 }
 
-/// `lease list`.
+/// Runs `lease list`.
 pub fn list(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let response = ctl.block_on(ctl.timed().lease_leases(pb::LeaseLeasesRequest {})).map_err(failed)?;
     ctl.display.show(Answer::Leases(&response))
 }
 
-/// `lease keep-alive ID`.
+/// Runs `lease keep-alive ID`.
 pub fn keep_alive(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("lease keep-alive command needs lease ID as argument"));

@@ -1,14 +1,13 @@
-//! `etcdctl`: the v3 API from a shell, as Go's etcdctl 3.7.5 answers it.
+//! `etcdctl`, the command line client for the v3 API, compatible with Go's etcdctl 3.7.5.
 //!
-//! * `commands` is the table of all commands; each `run` stands in the module of its topic.
-//! * `doctor` asks all members and judges what they say, `top` shows them again and again; `web` and `metrics` read their pages.
-//! * `progress` is the line that long commands rewrite for who sits at a terminal.
-//! * `hints` adds to a failure what was found at the endpoints, and what to type.
-//! * `globals` reads flags and environment and sets the client up; `output` prints answers in five formats.
+//! * `commands` is the command table. Each command's `run` function is in the module for its topic.
+//! * `doctor` queries all members and diagnoses problems, and `top` shows their live status. Both use `web` and `metrics` to read HTTP endpoints.
+//! * `progress` draws the progress line of long-running commands on a terminal.
+//! * `hints` explains a failure per endpoint and suggests a fix.
+//! * `globals` builds the client from flags and environment variables. `output` prints responses in five formats.
 //!
-//! Invariant: what a script can see (standard output, exit code, first words of an error) is Go's, except where
-//! `docs/COMPAT.md` says otherwise.
-#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic where nobody reads: cobra prints")]
+//! Invariant: everything a script can observe (standard output, exit code, the start of an error message) matches Go's etcdctl, except where `docs/COMPAT.md` says otherwise.
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe; print through cobra")]
 
 mod auth;
 mod check;
@@ -34,13 +33,13 @@ mod web;
 
 pub use commands::PROGRAM;
 
-/// Runs a command line (without the program's name). Answers the exit code; a command that failed has said what to do.
+/// Runs a command line, given without the program name, and returns the exit code. Prints the error and hints if the command fails.
 pub fn run(words: Vec<std::ffi::OsString>) -> u8 {
     // Hints come first so that the last line is Go's `Error:` line, which scripts read.
     cobra::run_with(&PROGRAM, words, hints::print)
 }
 
-/// What reads lines from outside, opened to the fuzzer.
+/// Parsers of untrusted input, exported for fuzzing.
 #[doc(hidden)]
 pub mod decoders {
     pub use crate::metrics::Metrics;

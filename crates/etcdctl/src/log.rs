@@ -1,11 +1,11 @@
-//! Log lines on standard error, as zap writes them: one JSON object a line. Scripts and people's eyes know them.
+//! Logs to standard error in zap's format, one JSON object per line, as users and scripts expect from Go's etcdctl.
 
 use client::Observer;
 use cobra::tell;
 use go::log_string;
 use std::sync::Arc;
 
-/// One line: level, logger (may be empty), caller, message, and more fields whose values are JSON already.
+/// Writes one log line. `logger` may be empty. The values in `fields` must already be JSON-encoded.
 pub fn line(level: &str, logger: &str, caller: &str, message: &str, fields: &[(&str, String)]) {
     let mut text = format!("{{\"level\":\"{level}\",\"ts\":\"{}\"", timestamp());
     if !logger.is_empty() {
@@ -18,26 +18,26 @@ pub fn line(level: &str, logger: &str, caller: &str, message: &str, fields: &[(&
     tell(text + "}");
 }
 
-/// An information.
+/// Logs a message at level `info`.
 pub fn info(logger: &str, caller: &str, message: &str, fields: &[(&str, String)]) {
     line("info", logger, caller, message, fields);
 }
 
-/// A warning.
+/// Logs a message at level `warn`.
 pub fn warn(logger: &str, caller: &str, message: &str, fields: &[(&str, String)]) {
     line("warn", logger, caller, message, fields);
 }
 
-/// `2026-11-21T03:00:53.888418Z`.
+/// Returns the current time in the form `2026-11-21T03:00:53.888418Z`.
 fn timestamp() -> String {
     jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%S.%6fZ").to_string()
 }
 
-/// The levels of zap, and the first of those that are above a warning.
+/// zap's log levels, in order of increasing severity.
 const LEVELS: [&str; 7] = ["debug", "info", "warn", "error", "dpanic", "panic", "fatal"];
 const ERROR: usize = 3;
 
-/// Which lines of the client are wanted, by `ETCD_CLIENT_DEBUG`.
+/// Returns the client's log level from `ETCD_CLIENT_DEBUG`, as an index into `LEVELS`.
 fn client_level() -> usize {
     const INFO: usize = 1;
     let value = std::env::var("ETCD_CLIENT_DEBUG").unwrap_or_default();
@@ -51,7 +51,7 @@ fn client_level() -> usize {
     })
 }
 
-/// Writes a line for each attempt that failed; where everything is wanted, for each that begins, too.
+/// Returns an observer that logs each failed attempt and, at level `debug`, the start of each attempt.
 pub fn attempts(logger: &'static str) -> Observer {
     let level = client_level();
     Arc::new(move |attempt| match &attempt.error {

@@ -1,4 +1,4 @@
-//! The program.
+//! Entry point of the `etcdctl` binary.
 
 use std::process::ExitCode;
 

@@ -1,15 +1,15 @@
-//! A page of metrics, as far as the tools look at it: single values, sums over labels, and quantiles of histograms.
+//! A minimal parser for the Prometheus text format, with single values, sums over labels and histogram quantiles.
 
 use std::collections::BTreeMap;
 
-/// Series of one page: each line's name with its labels, and its value.
+/// The series of one `/metrics` response: labels and values, grouped by metric name.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Metrics {
     series: BTreeMap<String, Vec<(String, f64)>>,
 }
 
 impl Metrics {
-    /// Reads a page; lines that are no series are left out.
+    /// Parses Prometheus text, skipping comments and malformed lines.
     pub fn parse(page: &str) -> Metrics {
         let mut series: BTreeMap<String, Vec<(String, f64)>> = BTreeMap::new();
         for line in page.lines().filter(|line| !line.starts_with('#')) {
@@ -21,24 +21,24 @@ impl Metrics {
         Metrics { series }
     }
 
-    /// The sum of a metric over all its labels; `None`: it is not there.
+    /// Returns the sum of all series of a metric, or `None` if the metric is absent.
     pub fn sum(&self, name: &str) -> Option<f64> {
         self.sum_where(name, "")
     }
 
-    /// The sum over the labels that hold this text.
+    /// Returns the sum of the series whose label string contains `labels`.
     pub fn sum_where(&self, name: &str, labels: &str) -> Option<f64> {
         let all = self.series.get(name)?.iter().filter(|(own, _)| own.contains(labels));
         Some(all.map(|(_, value)| value).sum())
     }
 
-    /// The text of a label of a metric's first series.
+    /// Returns the value of `label` in the metric's first series.
     pub fn label(&self, name: &str, label: &str) -> Option<String> {
         let (labels, _) = self.series.get(name)?.first()?;
         Some(labels.split(&format!("{label}=\"")).nth(1)?.split('"').next()?.to_owned())
     }
 
-    /// A histogram over all its labels: counts below each bound, in order of the bounds.
+    /// Returns a histogram, summed over all labels, with its buckets sorted by upper bound.
     pub fn histogram(&self, name: &str) -> Histogram {
         let mut buckets: Vec<(f64, f64)> = Vec::new();
         for (labels, count) in self.series.get(&format!("{name}_bucket")).into_iter().flatten() {
@@ -53,33 +53,33 @@ impl Metrics {
     }
 }
 
-/// The bound `le` of a bucket.
+/// Parses a bucket's upper bound from its `le` label.
 fn bound(labels: &str) -> Option<f64> {
     let text = labels.split("le=\"").nth(1)?.split('"').next()?;
     let bound: f64 = if text == "+Inf" { f64::INFINITY } else { text.parse().ok()? };
     (!bound.is_nan()).then_some(bound)
 }
 
-/// How many observations were not above each bound.
+/// A cumulative histogram, as (upper bound, count) pairs.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Histogram {
     buckets: Vec<(f64, f64)>,
 }
 
 impl Histogram {
-    /// All observations.
+    /// Returns the total number of observations.
     pub fn count(&self) -> f64 {
         self.buckets.last().map_or(0.0, |(_, count)| *count)
     }
 
-    /// What came since an earlier page.
+    /// Returns the observations added since the earlier scrape `before`.
     pub fn since(&self, before: &Histogram) -> Histogram {
         let earlier = |bound: f64| before.buckets.iter().find(|(other, _)| *other == bound).map_or(0.0, |(_, n)| *n);
         let buckets = self.buckets.iter().map(|(bound, count)| (*bound, (count - earlier(*bound)).max(0.0)));
         Histogram { buckets: buckets.collect() }
     }
 
-    /// The bound that this share of the observations is not above; `None`: there are none.
+    /// Returns the upper bound of the bucket that contains the quantile `q`, or `None` if the histogram is empty.
     pub fn quantile(&self, share: f64) -> Option<f64> {
         let wanted = self.count() * share;
         let found = self.buckets.iter().find(|(_, count)| *count >= wanted);

@@ -1,8 +1,6 @@
-//! `make-mirror`: copies keys to another cluster, then their changes as they come.
+//! The `make-mirror` command, which copies keys and their subsequent changes to another cluster.
 //!
-//! First the keys as they are at one revision, a put each; then a watch from behind that revision, a transaction for each
-//! revision of the source, in parts where it is larger than the destination takes. Leases are not copied. It never ends
-//! by itself: its end is a failure.
+//! It first copies the keys at one revision, with one put each. It then watches from the next revision and applies each source revision as a transaction, split if it exceeds `--max-txn-ops`. Leases are not copied. The command runs until it fails.
 
 use crate::globals::Ctl;
 use crate::kv::failed;
@@ -19,23 +17,23 @@ use std::time::{Duration, Instant};
 
 /// Flags of `make-mirror`.
 pub static FLAGS: &[Flag] = &[
-    Flag::new("prefix", Kind::Text, "", "copy the keys that begin so (default: all)"),
-    Flag::new("rev", Kind::Int, "0", "copy the changes from this revision on, and not what is there (default: all)"),
-    Flag::new("max-txn-ops", Kind::Uint, "128", "most changes in one transaction at the destination"),
-    Flag::new("dest-prefix", Kind::Text, "", "put this in the prefix's place (default: the prefix)"),
-    Flag::switch("no-dest-prefix", "take the prefix away"),
-    Flag::new("dest-cert", Kind::Text, "", "file of the client's TLS certificate, for the destination"),
-    Flag::new("dest-key", Kind::Text, "", "file of the client's TLS key, for the destination"),
-    Flag::new("dest-cacert", Kind::Text, "", "file of the authorities that sign the destination's certificates"),
-    Flag::new("dest-insecure-transport", Kind::Bool, "true", "speak plain text where nothing asks for TLS"),
-    Flag::new("dest-user", Kind::Text, "", "name[:password] at the destination; a missing password is asked for"),
-    Flag::new("dest-password", Kind::Text, "", "password at the destination; --dest-user is then the name alone"),
+    Flag::new("prefix", Kind::Text, "", "Key-value prefix to mirror"),
+    Flag::new("rev", Kind::Int, "0", "Specify the kv revision to start to mirror"),
+    Flag::new("max-txn-ops", Kind::Uint, "128", "Maximum number of operations permitted in a transaction during syncing updates."),
+    Flag::new("dest-prefix", Kind::Text, "", "destination prefix to mirror a prefix to a different prefix in the destination cluster"),
+    Flag::switch("no-dest-prefix", "mirror key-values to the root of the destination cluster"),
+    Flag::new("dest-cert", Kind::Text, "", "Identify secure client using this TLS certificate file for the destination cluster"),
+    Flag::new("dest-key", Kind::Text, "", "Identify secure client using this TLS key file"),
+    Flag::new("dest-cacert", Kind::Text, "", "Verify certificates of TLS enabled secure servers using this CA bundle"),
+    Flag::new("dest-insecure-transport", Kind::Bool, "true", "Disable transport security for client connections"),
+    Flag::new("dest-user", Kind::Text, "", "Destination username[:password] for authentication (prompt if password is not supplied)"),
+    Flag::new("dest-password", Kind::Text, "", "Destination password for authentication (if this option is used, --user option shouldn't include password)"),
 ];
 
 /// How often the number of copied changes is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// `make-mirror DESTINATION`.
+/// Runs `make-mirror DESTINATION`.
 pub fn make_mirror(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("make-mirror takes one destination argument"));
@@ -69,11 +67,11 @@ fn destination_user(given: &Parsed) -> Result<Option<(String, String)>, Exit> {
         Some((name, password)) => (name, password.to_owned()),
         None => (user, prompt::password("Destination Password: ")?),
     };
-    // As in Go's client, no password is no user.
+    // As in Go's client, an empty password means no authentication.
     Ok(Some((name.to_owned(), password)).filter(|(_, password)| !password.is_empty()))
 }
 
-/// Prints from time to time how much was copied; who sits at a terminal sees it all the time.
+/// Prints the number of copied changes every `REPORT_INTERVAL`, and shows a live count on a terminal.
 async fn report(copied: &Cell<u64>) -> Result<(), Exit> {
     let (mut progress, mut next) = (Progress::new(), Instant::now() + REPORT_INTERVAL);
     loop {
@@ -87,7 +85,7 @@ async fn report(copied: &Cell<u64>) -> Result<(), Exit> {
     }
 }
 
-/// Which keys are copied, and what they are called at the destination.
+/// Maps the source key prefix to the destination key prefix.
 struct Names {
     prefix: Bytes,
     renamed: Bytes,
@@ -102,7 +100,7 @@ impl Names {
             let text = "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time, choose one";
             return Err(Exit::arguments(text));
         }
-        // etcd's forgets this where the copy begins at a revision, and takes the prefix away (docs/COMPAT.md).
+        // The destination prefix defaults to the source prefix. With `--rev`, Go's etcdctl misses this and strips the prefix (docs/COMPAT.md).
         let keeps = renamed.is_empty() && !takes_away;
         Ok(Names { renamed: if keeps { prefix.clone() } else { renamed }, prefix })
     }
@@ -112,7 +110,7 @@ impl Names {
         [&self.renamed, rest].concat().into()
     }
 
-    /// The change of an event, to be made at the destination.
+    /// Converts a source event to an operation on the destination.
     fn change(&self, event: &Event) -> pb::RequestOp {
         let kv = event.kv.clone().unwrap_or_default();
         let key = self.rename(&kv.key);
@@ -123,7 +121,7 @@ impl Names {
         pb::RequestOp { request: Some(request) }
     }
 
-    /// A transaction for each revision, in parts of at most so many changes.
+    /// Groups events into one transaction per revision, split into at most `ops_max` operations each.
     fn transactions(&self, events: &[Event], ops_max: usize) -> Vec<pb::TxnRequest> {
         let revision = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
         let parts = events.chunk_by(|a, b| revision(a) == revision(b)).flat_map(|of_one| of_one.chunks(ops_max));
@@ -135,18 +133,18 @@ impl Names {
     }
 }
 
-/// A copy under way.
+/// State of a running mirror.
 struct Mirror<'a> {
     source: &'a Client,
     destination: &'a Client,
     names: Names,
     ops_max: usize,
-    /// Changes at the destination so far.
+    /// Number of changes written to the destination so far.
     copied: &'a Cell<u64>,
 }
 
 impl Mirror<'_> {
-    /// Copies until something fails. `start`: the revision to follow; 0: copy what is there first.
+    /// Mirrors the changes after revision `start` until an error occurs. If `start` is 0, copies the existing keys first.
     async fn run(&self, start: i64) -> Result<(), Exit> {
         let prefix = self.names.prefix.clone();
         let changes = match start {
@@ -156,7 +154,7 @@ impl Mirror<'_> {
         self.follow(changes).await
     }
 
-    /// Copies the keys as they are now. Answers what changes behind them.
+    /// Copies the existing keys and returns a watch on their later changes.
     async fn copy_all(&self, mut all: client::Mirror) -> Result<Watch, Error> {
         while let Some(page) = all.next_page().await? {
             for kv in page.kvs {
@@ -168,7 +166,7 @@ impl Mirror<'_> {
         Ok(all.changes())
     }
 
-    /// Makes the changes as they come.
+    /// Applies watch events to the destination as they arrive.
     async fn follow(&self, mut watch: Watch) -> Result<(), Exit> {
         while let Some(response) = watch.next().await.map_err(failed)? {
             if response.compact_revision != 0 {
@@ -183,7 +181,7 @@ impl Mirror<'_> {
                 self.copied.update(|n| n + changes);
             }
         }
-        // Go's word for a watch that ended without a reason.
+        // Go prints its nil error when the watch ends without a reason.
         Err(Exit::error("<nil>"))
     }
 }

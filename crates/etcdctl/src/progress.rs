@@ -1,24 +1,23 @@
-//! How far a long command is: one line on standard error that rewrites itself, for who sits at a terminal. Where nobody does
-//! nothing is written: scripts read those lines, too.
+//! Progress display for long-running commands: one line on standard error that is redrawn in place. Nothing is written unless standard error is a terminal, because scripts may parse it.
 
 use std::io::{IsTerminal as _, Stderr, Write};
 use std::time::{Duration, Instant};
 
-/// Between two states of the line.
+/// Minimum time between redraws of the progress line.
 pub const PACE: Duration = Duration::from_millis(100);
-/// Back to the beginning of the line, which is empty then.
+/// Escape sequence that moves to the start of the line and erases it.
 const CLEAR: &str = "\r\x1b[K";
 
-/// The line, which is gone when the command goes on to something else.
+/// A progress line that is erased when dropped.
 #[derive(Debug)]
 pub struct Progress<W: Write = Stderr> {
-    /// `None`: nobody looks.
+    /// The terminal, or `None` if progress output is disabled.
     out: Option<W>,
     shown: Option<Instant>,
 }
 
 impl Progress {
-    /// On standard error.
+    /// Creates a progress line on standard error.
     pub fn new() -> Progress {
         let out = std::io::stderr();
         Progress { out: Some(out).filter(|out| out.is_terminal() && cobra::advice::is_wanted()), shown: None }
@@ -26,23 +25,23 @@ impl Progress {
 }
 
 impl<W: Write> Progress<W> {
-    /// Shows a state, unless the last one is too fresh to be read.
+    /// Redraws the line, at most once per `REDRAW_INTERVAL`.
     pub fn tell(&mut self, state: impl FnOnce() -> String) {
         if self.shown.is_none_or(|at| at.elapsed() >= PACE) {
             self.tell_now(state);
         }
     }
 
-    /// Shows a state that will stand for a while.
+    /// Redraws the line immediately.
     pub fn tell_now(&mut self, state: impl FnOnce() -> String) {
         if let Some(out) = &mut self.out {
-            // A terminal that went away is no reason to fail.
+            // A closed terminal must not fail the command.
             drop(write!(out, "{CLEAR}{}", state()).and_then(|()| out.flush()));
             self.shown = Some(Instant::now());
         }
     }
 
-    /// Makes room for other lines.
+    /// Erases the line so that other output can be printed.
     pub fn clear(&mut self) {
         if let (Some(out), Some(_)) = (&mut self.out, self.shown.take()) {
             drop(write!(out, "{CLEAR}").and_then(|()| out.flush()));
@@ -56,7 +55,7 @@ impl<W: Write> Drop for Progress<W> {
     }
 }
 
-/// How much of something is there: `1.2 GB of 4.8 GB, 25%`.
+/// Formats transfer progress, such as `1.2 GB of 4.8 GB, 25%`.
 pub fn share(done: u64, left: u64) -> String {
     let all = done.saturating_add(left);
     let percent = u128::from(done) * 100 / u128::from(all.max(1));
@@ -73,7 +72,7 @@ mod tests {
         let mut progress = Progress { out: Some(&mut out), shown: None };
         progress.tell(|| "1".to_owned());
         progress.shown = Some(Instant::now() + Duration::from_secs(60));
-        progress.tell(|| unreachable!("nobody has read the first one"));
+        progress.tell(|| unreachable!("redraws are rate-limited"));
         progress.tell_now(|| "2".to_owned());
         drop(progress);
         assert_eq!(String::from_utf8_lossy(&out), format!("{CLEAR}1{CLEAR}2{CLEAR}"));
@@ -90,7 +89,7 @@ mod tests {
     #[test]
     fn nobody_looks_at_a_file() {
         let mut progress = Progress::<Vec<u8>> { out: None, shown: None };
-        progress.tell(|| unreachable!("nothing is said"));
+        progress.tell(|| unreachable!("progress output is disabled"));
         progress.clear();
     }
 }

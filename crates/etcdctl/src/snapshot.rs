@@ -1,4 +1,4 @@
-//! `snapshot save`, and the old spellings `snapshot status` and `snapshot restore`, which run etcdutl's code.
+//! The `snapshot save` command, and the deprecated `snapshot status` and `snapshot restore`, which delegate to etcdutl.
 
 use crate::globals::Ctl;
 use crate::log;
@@ -10,7 +10,7 @@ use go::log_string;
 use std::path::Path;
 use std::time::Instant;
 
-/// `snapshot save FILE`.
+/// Runs `snapshot save FILE`.
 pub fn save(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("snapshot save expects one argument <filename>"));
@@ -31,7 +31,7 @@ pub fn save(call: &mut Call) -> Result<(), Exit> {
         std::fs::rename(&part, &path).map(|()| saved).map_err(failed)
     });
     if outcome.is_err() {
-        // What is there is no snapshot, or has no name. Where it can't be removed either, the first error says more.
+        // Remove the partial file. If that fails too, the original error is the more useful one.
         let _ = std::fs::remove_file(&part);
     }
     let saved = outcome?;
@@ -97,13 +97,13 @@ fn fetch(ctl: &Ctl, part: &Path, endpoint: &str, start: Instant) -> Result<Saved
     Ok(saved)
 }
 
-/// `snapshot status FILE`, the old spelling.
+/// Runs the deprecated `snapshot status FILE`.
 pub fn status(call: &mut Call) -> Result<(), Exit> {
     tell("Deprecated: Use `etcdutl snapshot status` instead.\n");
     etcdutl::snapshot_status(call)
 }
 
-/// `snapshot restore FILE`, the old spelling.
+/// Runs the deprecated `snapshot restore FILE`.
 pub fn restore(call: &mut Call) -> Result<(), Exit> {
     tell("Deprecated: Use `etcdutl snapshot restore` instead.\n");
     etcdutl::snapshot_restore(call)

@@ -1,8 +1,6 @@
-//! `top`: the members at a glance, again and again: who leads, how much each holds, how much it does and how long its disk takes.
+//! The `top` command: a live overview of each member's role, database size, request rates and latencies.
 //!
-//! A frame is a pure function of two samples; the second gives rates and latencies their beginning. On a terminal frames follow
-//! one another on a screen of their own until `q` or a signal, and the terminal is as it was before; elsewhere, and with
-//! `--once`, there is one frame.
+//! Each frame is a pure function of the current sample and the previous one, which is the baseline for rates and latencies. On a terminal, frames are drawn on the alternate screen until `q` or a signal, and the terminal is then restored. Otherwise, or with `--once`, a single frame is printed.
 
 use crate::concurrency::Signals;
 use crate::doctor::{Member, State, members};
@@ -19,19 +17,19 @@ use tokio::sync::mpsc;
 
 /// Flags of `top`.
 pub static FLAGS: &[Flag] = &[
-    Flag::new("interval", Kind::Duration, "2s", "how long to wait between two frames"),
-    Flag::switch("once", "print one frame and end (the default where standard output is no terminal)"),
+    Flag::new("interval", Kind::Duration, "2s", "refresh interval"),
+    Flag::switch("once", "print the overview once and exit (default if standard output is not a terminal)"),
 ];
 
-/// Frames do not follow each other quicker than this.
+/// Minimum refresh interval.
 const INTERVAL_MIN: Duration = Duration::from_millis(200);
-/// Another screen without a cursor, and back.
+/// Escape sequences that enter the alternate screen with the cursor hidden, and leave it again.
 const SCREEN: &str = "\x1b[?1049h\x1b[?25l";
 const SCREEN_BACK: &str = "\x1b[?25h\x1b[?1049l";
-/// To the first column of the first line, and nothing behind it.
+/// Escape sequence that moves the cursor to the top left and clears the screen.
 const CLEAR: &str = "\x1b[H\x1b[2J";
 
-/// What was seen at one moment.
+/// The state of the cluster at one point in time.
 #[derive(Debug)]
 struct Sample {
     at: Instant,
@@ -39,7 +37,7 @@ struct Sample {
     leases: Option<usize>,
 }
 
-/// `top`.
+/// Runs `top`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(Exit::arguments("top command accepts no arguments"));
@@ -48,16 +46,16 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     let is_once = call.given.is_true("once") || !std::io::stdout().is_terminal();
     let ctl = Ctl::open_to_examine(call)?;
     if ctl.display.format != Format::Simple {
-        return Err(Exit::feature("top prints in the format simple only"));
+        return Err(Exit::feature("top supports only the simple output format"));
     }
-    // What does not answer stands in the frame.
+    // The table already shows unreachable members.
     hints::silence();
     if is_once {
         let sample = ctl.block_on_quietly(look(&ctl));
         print(frame(&sample, None))?;
         return match sample.members.iter().any(|member| member.state.is_ok()) {
             true => Ok(()),
-            false => Err(Exit::error("no endpoint answers")),
+            false => Err(Exit::error("no endpoint is reachable")),
         };
     }
     ctl.block_on_quietly(follow(&ctl, interval))
@@ -70,7 +68,7 @@ async fn look(ctl: &Ctl) -> Sample {
     Sample { at, members, leases: leases.ok().map(|response| response.leases.len()) }
 }
 
-/// Frame after frame, until a key or a signal.
+/// Redraws the overview until the user presses `q` or a signal arrives.
 async fn follow(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
     let mut signals = Signals::listen()?;
     let mut keys = keys();
@@ -91,7 +89,7 @@ async fn follow(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
                 return;
             }
         }
-        // No keyboard: signals only.
+        // Standard input is closed, so only a signal can stop the command.
         std::future::pending::<()>().await;
     };
     tokio::select! {
@@ -101,7 +99,7 @@ async fn follow(ctl: &Ctl, interval: Duration) -> Result<(), Exit> {
     }
 }
 
-/// Keys as they are typed, from a thread of its own: it ends with the process.
+/// Reads key presses on a detached thread that runs until the process exits.
 fn keys() -> mpsc::Receiver<u8> {
     let (sender, receiver) = mpsc::channel(8);
     std::thread::spawn(move || {
@@ -115,9 +113,9 @@ fn keys() -> mpsc::Receiver<u8> {
     receiver
 }
 
-/// A terminal that shows frames and hands out keys at once, until this is dropped.
+/// Keeps the terminal on the alternate screen, with unbuffered input, until dropped.
 struct Screen {
-    /// `None`: there is no keyboard.
+    /// Restores the terminal modes on drop. `None` if standard input is not a terminal.
     _modes: Option<Modes>,
 }
 
@@ -132,7 +130,7 @@ impl Screen {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // A terminal that went away needs none.
+        // Ignore errors, because a closed terminal does not need to be restored.
         drop(print(SCREEN_BACK));
     }
 }
@@ -142,7 +140,7 @@ const COLUMNS: [&str; 14] = [
     "READ/S", "FSYNC", "PEERS",
 ];
 
-/// One frame: a line for the cluster, one for each member.
+/// Renders a cluster summary line and a table with one row per member.
 fn frame(now: &Sample, before: Option<&Sample>) -> String {
     let mut rows = vec![COLUMNS.map(str::to_owned).to_vec()];
     for member in &now.members {
@@ -160,11 +158,11 @@ fn head(now: &Sample) -> String {
     let states: Vec<(&Member, &State)> =
         now.members.iter().filter_map(|member| Some((member, member.state.as_ref().ok()?))).collect();
     let leader = states.iter().find(|(member, state)| member.id != 0 && state.leader == member.id);
-    let leader = leader.map_or("none that answers".to_owned(), |(member, _)| member.shown());
+    let leader = leader.map_or("none reachable".to_owned(), |(member, _)| member.shown());
     let term = states.iter().map(|(_, state)| state.term).max().unwrap_or(0);
     let leases = now.leases.map_or("?".to_owned(), |leases| leases.to_string());
     let count = now.members.len();
-    format!("{count} members, {} answer; leader: {leader}, term {term}; leases: {leases}\n", states.len())
+    format!("{count} members, {} reachable; leader: {leader}, term {term}; leases: {leases}\n", states.len())
 }
 
 fn metrics(member: &Member) -> Option<&Metrics> {
@@ -173,7 +171,7 @@ fn metrics(member: &Member) -> Option<&Metrics> {
 
 fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
     let Ok(state) = &member.state else {
-        let mut row = vec![member.shown(), "silent".into()];
+        let mut row = vec![member.shown(), "unreachable".into()];
         row.resize(COLUMNS.len(), "-".into());
         return row;
     };
@@ -188,7 +186,7 @@ fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
     let rate = |labels: &str| {
         let (now, (earlier, seconds)) = (now?, earlier?);
         let sum = |page: &Metrics| page.sum_where("grpc_server_handled_total", labels).unwrap_or(0.0);
-        // A member that was started anew counts from nothing.
+        // Clamp to zero, because counters reset when a member restarts.
         let per_second = (sum(now) - sum(earlier)).max(0.0) / seconds.max(f64::MIN_POSITIVE);
         Some(format!("{per_second:.0}"))
     };
@@ -216,7 +214,7 @@ fn row(member: &Member, earlier: Option<(&Metrics, f64)>) -> Vec<String> {
     ]
 }
 
-/// Columns as wide as their widest cell; two blanks between.
+/// Pads each column to its widest cell and separates columns with two spaces.
 fn aligned(rows: &[Vec<String>]) -> String {
     let width = |at: usize| rows.iter().map(|row| row[at].chars().count()).max().unwrap_or(0);
     let widths: Vec<usize> = (0..COLUMNS.len()).map(width).collect();
@@ -273,12 +271,12 @@ mod tests {
     #[test]
     fn a_first_frame_has_no_rates() {
         let frame = frame(&sample(Instant::now(), page(100, 99, 1)), None);
-        assert_eq!(frame.lines().next(), Some("3 members, 2 answer; leader: m1, term 2; leases: 4"));
+        assert_eq!(frame.lines().next(), Some("3 members, 2 reachable; leader: m1, term 2; leases: 4"));
         assert_eq!(cells(&frame, 1), COLUMNS);
         let all = ["m1", "leader", "3.7.5", "9", "12", "1.0MB", "0B", "50%", "3", "-", "-", "-", "2ms", "-"];
         assert_eq!(cells(&frame, 2), all);
         assert_eq!(cells(&frame, 3)[..3], ["m2", "follower", "3.7.5"]);
-        assert_eq!(cells(&frame, 4)[..3], ["m3", "silent", "-"]);
+        assert_eq!(cells(&frame, 4)[..3], ["m3", "unreachable", "-"]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `txn`: compares, requests on success and requests on failure from standard input, each list ended by an empty line.
+//! The `txn` command. Reads comparisons, success requests and failure requests from standard input. Each list ends with an empty line.
 
 use crate::globals::Ctl;
 use crate::kv::{self, failed};
@@ -14,9 +14,9 @@ use std::os::unix::ffi::OsStringExt as _;
 use std::time::Duration;
 
 /// Flags of `txn`.
-pub static FLAGS: &[Flag] = &[Flag::switch("interactive", "ask for each of the three lists").short('i')];
+pub static FLAGS: &[Flag] = &[Flag::switch("interactive", "Input transaction in interactive mode").short('i')];
 
-/// `txn`.
+/// Runs `txn`.
 pub fn txn(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(Exit::arguments("txn command does not accept argument"));
@@ -25,7 +25,7 @@ pub fn txn(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let prompt = |text: &str| {
         if interactive {
-            // What is asked for counts, not the question.
+            // A failure to print the prompt must not fail the transaction.
             drop(print_line(text));
         }
     };
@@ -34,10 +34,10 @@ pub fn txn(call: &mut Call) -> Result<(), Exit> {
     ctl.display.show(Answer::Txn(&response))
 }
 
-/// The three lists. Who deletes from one key to another without saying so has so long to think.
+/// Parses a transaction from `input`. A range delete without `--range` warns and sleeps for `delete_delay`.
 ///
 /// # Errors
-/// etcdctl's text for the first line that is none, code 3.
+/// Exits with code 3 and Go's message at the first invalid line.
 pub fn read(
     program: &'static Program,
     input: &mut impl BufRead,
@@ -53,13 +53,13 @@ pub fn read(
     Ok(pb::TxnRequest { compare, success, failure })
 }
 
-/// Lines up to a blank one, each read by `item`.
+/// Parses each line with `item`, up to the next blank line.
 fn read_list<T>(input: &mut impl BufRead, item: impl Fn(&[u8]) -> Result<T, Exit>) -> Result<Vec<T>, Exit> {
     let mut items = Vec::new();
     loop {
         let mut line = Vec::new();
         input.read_until(b'\n', &mut line).map_err(|e| Exit::input(e.to_string()))?;
-        // A last line without its end is not taken.
+        // A final line without a newline is treated as EOF.
         if line.pop() != Some(b'\n') {
             return Err(Exit::input("EOF"));
         }
@@ -71,7 +71,7 @@ fn read_list<T>(input: &mut impl BufRead, item: impl Fn(&[u8]) -> Result<T, Exit
     }
 }
 
-/// `TARGET("KEY") OP "VALUE"`.
+/// Parses a comparison of the form `TARGET("KEY") OP "VALUE"`.
 fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
     let text = String::from_utf8_lossy(line).into_owned();
     let malformed = |more: &str| Exit::input(format!("malformed comparison: {text}{more}"));
@@ -100,7 +100,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
         "!=" => CompareResult::NotEqual,
         ">" => CompareResult::Greater,
         "<" => CompareResult::Less,
-        // The reference panics here.
+        // Go's etcdctl panics on an unknown operator.
         other => return Err(malformed(&format!(" (unknown operator {other}; use =, !=, > or <)"))),
     };
     Ok(pb::Compare {
@@ -112,8 +112,7 @@ fn compare(line: &[u8]) -> Result<pb::Compare, Exit> {
     })
 }
 
-/// Key, operator and value behind the first parenthesis, as `fmt.Sscanf("%q) %s %q")` takes them: what comes before the
-/// first mistake counts.
+/// Parses the key, operator and value after the opening parenthesis, like `fmt.Sscanf("%q) %s %q")`. Returns the parts parsed before the first error.
 fn parts(rest: &[u8]) -> (Option<Vec<u8>>, String, Option<Vec<u8>>) {
     let none = (None, String::new(), None);
     let Some((key, rest)) = quoted(rest.trim_ascii_start()) else { return none };
@@ -127,7 +126,7 @@ fn parts(rest: &[u8]) -> (Option<Vec<u8>>, String, Option<Vec<u8>>) {
     found(op, value)
 }
 
-/// A text in Go's quotes at the front, and what follows.
+/// Parses a leading Go string literal and returns its value and the remaining input.
 fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let quote = *text.first().filter(|b| matches!(b, b'"' | b'`'))?;
     let mut at = 1;
@@ -137,7 +136,7 @@ fn quoted(text: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     Some((go::unquote(&text[..=at])?, &text[at + 1..]))
 }
 
-/// One line of requests: `get`, `put` or `del` with that command's own flags.
+/// Parses a request line: `get`, `put` or `del` with that command's flags.
 fn request(program: &'static Program, line: &[u8], think: Duration) -> Result<pb::RequestOp, Exit> {
     let words = words(line);
     let text = String::from_utf8_lossy(line).into_owned();
@@ -167,7 +166,7 @@ fn local_usage(program: &'static Program, command: &'static Command) -> String {
     usage(program, &[&program.root, command])
 }
 
-/// Words as a shell splits them: `"…"` with Go's escapes, `'…'` as it is, else runs without blanks.
+/// Splits a line into words at whitespace, like a shell. Double quotes support Go's escapes, and single quotes are literal.
 pub fn words(line: &[u8]) -> Vec<Vec<u8>> {
     let mut words = Vec::new();
     let mut rest = line.trim_ascii_start();

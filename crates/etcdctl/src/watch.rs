@@ -1,4 +1,4 @@
-//! `watch`: events on standard output or a command per event; one watch from the words, or several from standard input.
+//! The `watch` command. Prints events and optionally runs a command for each. Takes one watch from the arguments, or several from standard input.
 
 use crate::globals::Ctl;
 use crate::output::{Answer, Display, event_type};
@@ -17,16 +17,16 @@ use tokio::sync::{broadcast, mpsc};
 
 /// Flags of `watch`.
 pub static FLAGS: &[Flag] = &[
-    Flag::switch("interactive", "take watches from standard input").short('i'),
-    Flag::switch("prefix", "all keys that begin with the given one"),
-    Flag::new("rev", Kind::Int, "0", "revision to start at (default: the next one)"),
-    Flag::switch("prev-kv", "print what was there before"),
-    Flag::switch("progress-notify", "let the server say from time to time how far it is"),
+    Flag::switch("interactive", "Interactive mode").short('i'),
+    Flag::switch("prefix", "Watch on a prefix if prefix is set"),
+    Flag::new("rev", Kind::Int, "0", "Revision to start watching"),
+    Flag::switch("prev-kv", "get the previous key-value pair before the event happens"),
+    Flag::switch("progress-notify", "get periodic watch progress notification from server"),
 ];
-/// Progress requests that may wait for a watcher.
+/// Maximum number of progress requests queued per watcher.
 const PROGRESS_MAX: usize = 16;
 
-/// What to watch, and what to run for each event.
+/// A watch request and the command to run for each event.
 struct Watched {
     request: pb::WatchCreateRequest,
     command: Vec<Vec<u8>>,
@@ -35,7 +35,7 @@ struct Watched {
 const BAD_COUNT: &str = "bad number of arguments";
 const EXCLUSIVE: &str = "`range_end` and `--prefix` are mutually exclusive";
 
-/// `watch`.
+/// Runs `watch`.
 pub fn watch(call: &mut Call) -> Result<(), Exit> {
     if call.given.is_true("interactive") {
         return interactive(call);
@@ -50,7 +50,7 @@ pub fn watch(call: &mut Call) -> Result<(), Exit> {
     })
 }
 
-/// Key, range end and command, from words and environment.
+/// The key, range end and command of a watch, from the arguments and environment.
 struct Words {
     key: Vec<u8>,
     range_end: Vec<u8>,
@@ -72,7 +72,7 @@ fn split(given: &Parsed) -> Result<Words, String> {
         (None, false) => Ok(Words { key: env_key, range_end: env_end, command: command.to_vec() }),
         (Some(key), true) => Ok(Words {
             key: key.clone(),
-            // As Go: of more than two only the first one counts.
+            // As in Go, only the key is used if there are more than two arguments.
             range_end: words.get(1).filter(|_| words.len() == 2).cloned().unwrap_or_default(),
             command: command.to_vec(),
         }),
@@ -101,7 +101,7 @@ fn watched(given: &Parsed, words: Words) -> Result<Watched, Exit> {
     Ok(Watched { request, command: words.command })
 }
 
-/// Prints what a watch says until it ends. An error ends the program: of printing, or of the command.
+/// Prints a watch's responses until it ends. Fails if printing or the per-event command fails.
 async fn follow(
     mut watch: Watch,
     command: &[Vec<u8>],
@@ -130,7 +130,7 @@ async fn follow(
         if response.canceled {
             tell(format!("watch was canceled ({})", reason(&response)));
             if is_refusal(&response) {
-                // As Go's client, which makes up an answer of its own.
+                // Go's client substitutes an empty canceled response here.
                 let header = Some(pb::ResponseHeader::default());
                 response = pb::WatchResponse { header, canceled: true, ..Default::default() };
             }
@@ -163,12 +163,12 @@ fn is_progress(response: &pb::WatchResponse) -> bool {
         && header != 0
 }
 
-/// A watch that never began.
+/// Returns whether the server rejected the creation of the watch.
 fn is_refusal(response: &pb::WatchResponse) -> bool {
     response.created && response.canceled && !response.cancel_reason.is_empty()
 }
 
-/// Why the watch ended, in the client's words.
+/// Returns why the watch was canceled, with the text that Go's client uses.
 fn reason(response: &pb::WatchResponse) -> String {
     if is_refusal(response) {
         return response.cancel_reason.clone();
@@ -203,7 +203,7 @@ fn run(command: &[Vec<u8>], event: &Event, revision: i64) -> Result<(), Exit> {
     }
 }
 
-/// `watch -i`: a watch a line, `progress` for news of all of them.
+/// Runs `watch -i`. Each input line starts a watch, or is `progress` to request the progress of all watches.
 fn interactive(call: &mut Call) -> Result<(), Exit> {
     let ctl = Ctl::open(call)?;
     let display = ctl.display;
@@ -241,7 +241,7 @@ fn interactive(call: &mut Call) -> Result<(), Exit> {
     })
 }
 
-/// Lines of standard input, read on a thread of their own: nothing waits for it when the program ends.
+/// Reads lines from standard input on a detached thread, so that a blocked read does not delay the exit.
 fn read_lines() -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
     let (sender, receiver) = mpsc::channel(1);
     std::thread::spawn(move || {
@@ -250,7 +250,7 @@ fn read_lines() -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
             let mut line = Vec::new();
             let read = input.read_until(b'\n', &mut line).map(|_| line.pop());
             let line = match read {
-                // As Go: a line that does not end is none.
+                // As in Go, a final line without a newline is ignored.
                 Ok(end) if end != Some(b'\n') => return,
                 Ok(_) => Ok(line),
                 Err(e) => Err(e),
@@ -263,7 +263,7 @@ fn read_lines() -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
     receiver
 }
 
-/// Reads the words behind `watch`; `None`: told and skipped.
+/// Parses the arguments of an interactive `watch` line. Returns `None` after reporting a non-fatal error.
 fn line_of_watch(words: &[OsString]) -> Result<Option<Watched>, Exit> {
     let flags: Vec<&'static Flag> = FLAGS.iter().collect();
     let given = parse(&flags, words).map_err(Exit::arguments)?;
@@ -295,7 +295,7 @@ fn start(
     let (progress, failures) = (progress.subscribe(), failures.clone());
     tokio::spawn(async move {
         if let Err(exit) = follow(watch, &watched.command, display, Some(progress)).await {
-            // The first failure ends the program; later ones have nobody to tell.
+            // The first failure exits the program, so later ones can be dropped.
             let _ = failures.try_send(exit);
         }
     });

@@ -1,27 +1,27 @@
-//! One page over HTTP/1.0, in plain text or over TLS: a member's `/metrics`, its clock and its certificate.
+//! A minimal HTTP/1.0 client with optional TLS, used to get a member's `/metrics`, clock and certificate.
 
 use client::{Address, Config, Demand};
 use std::time::SystemTime;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 
-/// Largest answer that is read, bytes. A page of metrics has about 200 kB.
+/// Maximum response size, in bytes. A `/metrics` response is about 200 kB.
 const ANSWER_BYTES_MAX: u64 = 64 << 20;
-/// Largest head of it.
+/// Maximum size of the response headers, in bytes.
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// An answer.
+/// A parsed HTTP response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
     pub status: u16,
-    /// The server's clock when it answered, whole seconds.
+    /// The server's time from the `Date` header, with one-second resolution.
     pub date: Option<SystemTime>,
     pub body: String,
     /// The server's certificate.
     pub shown: Option<tls::Shown>,
 }
 
-/// How an endpoint is asked: with TLS where its scheme says so, or, without a scheme, where the configuration has any of it.
+/// Returns the TLS settings for `endpoint`, or `None` for plaintext. The scheme decides. Without a scheme, TLS is used if it is configured.
 pub fn secure(config: &Config, endpoint: &str) -> Option<tls::Settings> {
     match (Demand::of(endpoint), &config.tls) {
         (Demand::Plain, _) | (Demand::Either, None) => None,
@@ -29,10 +29,10 @@ pub fn secure(config: &Config, endpoint: &str) -> Option<tls::Settings> {
     }
 }
 
-/// Asks a server for a path; with TLS where settings are given.
+/// Sends a GET request for `path`, over TLS if `tls_config` is given.
 ///
 /// # Errors
-/// Why there is no answer.
+/// Fails if the connection fails or the response is invalid.
 pub async fn fetch(endpoint: &str, secure: Option<tls::Settings>, path: &str) -> Result<Page, String> {
     let address = Address::parse(endpoint);
     match &address {
@@ -65,16 +65,16 @@ where
     let request = format!("GET {path} HTTP/1.0\r\nHost: {}\r\n\r\n", address.authority());
     stream.write_all(request.as_bytes()).await.map_err(|e| tls::told(&e))?;
     let mut answer = Vec::new();
-    // Who closes TLS without a farewell has said all that counts: the head tells whether it is whole.
+    // Tolerate a read error such as a missing TLS `close_notify`, because the headers show whether the response is complete.
     let read = stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer).await;
     match (parse(&answer), read) {
         (Some(page), _) => Ok(page),
         (None, Err(e)) => Err(tls::told(&e)),
-        (None, Ok(_)) => Err("the answer is none of HTTP".into()),
+        (None, Ok(_)) => Err("malformed or incomplete HTTP response".into()),
     }
 }
 
-/// Takes an answer apart; `None` where it is none, or not whole.
+/// Parses an HTTP response. Returns `None` if it is malformed or incomplete.
 pub fn parse(answer: &[u8]) -> Option<Page> {
     let end = answer.windows(4).take(HEAD_BYTES_MAX).position(|four| four == b"\r\n\r\n")?;
     let head = std::str::from_utf8(&answer[..end]).ok()?;
@@ -93,7 +93,7 @@ pub fn parse(answer: &[u8]) -> Option<Page> {
     Some(page)
 }
 
-/// `Sun, 22 Nov 2026 22:14:17 GMT`.
+/// Parses an HTTP date such as `Sun, 22 Nov 2026 22:14:17 GMT`.
 fn date(text: &str) -> Option<SystemTime> {
     let parsed = jiff::fmt::rfc2822::DateTimeParser::new().parse_timestamp(text).ok()?;
     Some(SystemTime::from(parsed))

@@ -1,11 +1,10 @@
-//! `auth reset-root`: makes root usable again when nobody knows its password, by changing a stopped member's database.
+//! The `auth reset-root` command, which recovers from a lost root password by editing a stopped member's database.
 //!
-//! A cluster's members must stay alike, so the command is given on each of them, with the same password: the hash's salt is
-//! made of the cluster's id and the revision of its users, and the outcome is the same to the byte.
+//! All members must have identical data, so the command is run on each with the same password. The salt is derived from the cluster ID and the auth revision, which makes the results byte-identical.
 //!
-//! Who was stopped first gets the last entries from the others later. They carry the revision of users that they were allowed
-//! by, and this member alone would turn them down if it had moved on: a new password leaves it as it is. What the log has
-//! committed and the database lacks may change users once more, so that the command is refused. An orderly stop leaves none.
+//! Setting a password does not change the auth revision. A member that stopped first later receives the last entries from its peers. Those entries carry the auth revision that authorized them, and only that member would reject them if its revision had advanced.
+//!
+//! The command fails if the WAL has committed entries that the database lacks, because they could change users again. A graceful shutdown leaves no such entries.
 
 use crate::standing::Standing;
 use crate::{file, prompt, verify};
@@ -19,40 +18,32 @@ use std::io::{self, BufRead, IsTerminal as _};
 use std::path::Path;
 
 const ROOT: &str = "root";
-/// A password is read up to this size.
+/// Maximum number of bytes read for the password line.
 const BYTES_MAX: u64 = 1 << 16;
-/// bcrypt looks at no more.
+/// Maximum password length that bcrypt supports, in bytes.
 const PASSWORD_MAX: usize = 72;
 const COSTS: std::ops::RangeInclusive<u64> = 4..=31;
 
-/// `auth …`.
+/// The `etcdutl auth` command group.
 pub const COMMAND: Command = Command {
     usage: "auth",
-    short: "Users of a stopped member",
+    short: "Manages authentication data of a stopped member",
     is_ours: true,
     commands: &[Command {
         usage: "reset-root",
-        short: "Gives root a new password, or turns authentication off",
-        long: "Gives the user root a new password, and the role root with all its rights, in the database of a member that is \
-               stopped; or, with --disable, turns authentication off. Users, roles and keys stay as they are otherwise.\n\n\
-               The password is the first line of standard input, or of --password-file; at a terminal it is asked for. Stop \
-               all members of the cluster, in an orderly way (SIGTERM), give the command with the same password on each of \
-               them, and then start them: members that differ in their users diverge. Signed tokens (JWT) count until they \
-               end or users change.\n\n\
-               With --disable the last change, whose term and index are printed, must be the same on all members before any is \
-               started: one that lacks changes would take what the others refused. A new password, and then `etcdctl auth \
-               disable`, has no such condition.",
+        short: "Resets the root password, or disables authentication",
+        long: "Sets a new password for the root user and grants it the root role, in the database of a stopped member. With --disable, disables authentication instead. Other users, roles and keys are unchanged.\n\nThe password is read from the first line of --password-file or standard input, or prompted for on a terminal. Stop all members gracefully (SIGTERM), run the command on each with the same password, and only then start them. Members with different auth data diverge. Existing JWTs stay valid until they expire or the users change.\n\nWith --disable, the command prints the term and index of the last change. They must be equal on all members before any is started, because a member that is behind would apply requests that the others rejected. Resetting the password and then running `etcdctl auth disable` has no such requirement.",
         flags: &[
-            Flag::new("data-dir", Kind::Text, "", "data directory that no server uses now (required)").required(),
-            Flag::new("wal-dir", Kind::Text, "", "directory of the log (default: inside the data directory)"),
+            Flag::new("data-dir", Kind::Text, "", "Required. Path to a data directory not in use by etcd.").required(),
+            Flag::new("wal-dir", Kind::Text, "", "Path to the WAL directory (use --data-dir if none given)"),
             Flag::new(
                 "password-file",
                 Kind::Text,
                 "",
-                "file whose first line is the new password (default: standard input)",
+                "File whose first line is the new password (default: standard input)",
             ),
-            Flag::new("bcrypt-cost", Kind::Uint, "10", "cost of the password's hash, 4 to 31; the same on all members"),
-            Flag::switch("disable", "turn authentication off, and leave root's password as it is"),
+            Flag::new("bcrypt-cost", Kind::Uint, "10", "bcrypt cost of the password hash, 4 to 31; must be the same on all members"),
+            Flag::switch("disable", "Disable authentication instead of changing the root password"),
         ],
         exactly: Some(0),
         run: Some(reset_root),
@@ -65,10 +56,10 @@ fn reset_root(call: &mut Call) -> Result<(), Exit> {
     let given = &call.given;
     let (disable, cost) = (given.is_true("disable"), given.uint("bcrypt-cost"));
     if disable && given.was_given("password-file") {
-        return Err(Exit::arguments("--disable leaves the password as it is: give it or --password-file"));
+        return Err(Exit::arguments("--disable and --password-file are mutually exclusive"));
     }
     if !COSTS.contains(&cost) {
-        return Err(Exit::arguments(format!("--bcrypt-cost={cost}: a cost is 4 to 31")));
+        return Err(Exit::arguments(format!("--bcrypt-cost={cost}: the cost must be from 4 to 31")));
     }
     let dir = Path::new(given.text("data-dir")).to_owned();
     let wal_dir = Some(given.text("wal-dir")).filter(|dir| !dir.is_empty()).map(Path::new);
@@ -84,23 +75,22 @@ fn reset_root(call: &mut Call) -> Result<(), Exit> {
     if others == 0 { Ok(()) } else { explain_others(disable, others, last) }
 }
 
-/// Nothing may be applied later that changes users, or that they as they are now forbid.
+/// Fails if committed entries are still unapplied, because they could change users or be authorized differently after the edit.
 fn complete(standing: &Standing) -> Result<(), Exit> {
     let (applied, commit) = (standing.applied, standing.state.commit);
     if applied >= commit {
         return Ok(());
     }
     Err(Exit::error(format!(
-        "{}: the log has committed entries up to index {commit}, and the database has them up to {applied}: the member was not \
-         stopped in an orderly way. Start it, stop it with SIGTERM, and give this command again",
+        "{}: the WAL is committed up to index {commit}, but the database has only applied up to {applied}: the member was not stopped gracefully. Start it, stop it with SIGTERM, and run this command again",
         standing.dir.display()
     )))
 }
 
-/// What is written.
+/// The auth records to write to the database.
 #[derive(Debug, PartialEq, Eq)]
 struct Change {
-    /// Bucket, key and value.
+    /// The records, as (bucket, key, value).
     records: Vec<(&'static str, Bytes, Bytes)>,
     was_enabled: bool,
     revision: u64,
@@ -110,7 +100,7 @@ fn get(view: &View, bucket: &str, key: &str) -> Result<Option<Bytes>, Exit> {
     view.get(bucket.as_bytes(), key.as_bytes()).map_err(file::failed_in(view.path()))
 }
 
-/// The revision of users and roles.
+/// Reads the auth revision from the database.
 fn revision(view: &View) -> Result<u64, Exit> {
     let stored = get(view, "auth", "authRevision")?.unwrap_or_default();
     Ok(stored.get(..8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
@@ -121,7 +111,7 @@ fn change(standing: &Standing, disable: bool, hash: impl FnOnce() -> Result<Byte
     let was_enabled = get(&view, "auth", "authEnabled")?.is_some_and(|flag| *flag == [1]);
     let revision = revision(&view)?;
     if disable {
-        // As `auth disable` does, which moves on only if there was something to turn off.
+        // Like `auth disable`, increment the revision only if auth was enabled.
         let revision = revision + u64::from(was_enabled);
         let records = vec![
             ("auth", "authRevision".into(), revision.to_be_bytes().to_vec().into()),
@@ -131,10 +121,10 @@ fn change(standing: &Standing, disable: bool, hash: impl FnOnce() -> Result<Byte
     }
     let stored = get(&view, "authUsers", ROOT)?.unwrap_or_default();
     let mut user = api::wire::decode_stored::<User>(stored)
-        .map_err(|e| Exit::error(format!("the user root can't be read: {e}")))?;
+        .map_err(|e| Exit::error(format!("failed to decode the root user: {e}")))?;
     user.name = ROOT.into();
     user.password = hash()?;
-    // A user without a password may not log in with one.
+    // Clear the `no_password` option, which would forbid password logins.
     user.options = Some(UserAddOptions::default());
     if !user.roles.iter().any(|role| role == ROOT) {
         user.roles.push(ROOT.into());
@@ -148,7 +138,7 @@ fn change(standing: &Standing, disable: bool, hash: impl FnOnce() -> Result<Byte
     Ok(Change { records, was_enabled, revision })
 }
 
-/// The password that is given: typed at a terminal, or a line.
+/// Reads the new password from `--password-file`, standard input or a terminal prompt.
 fn given_password(call: &Call) -> Result<Vec<u8>, Exit> {
     let name = call.given.text("password-file");
     if name.is_empty() && io::stdin().is_terminal() {
@@ -160,11 +150,11 @@ fn given_password(call: &Call) -> Result<Vec<u8>, Exit> {
     };
     line.map_err(|e| {
         let from = if name.is_empty() { "standard input" } else { name };
-        Exit::error(format!("the password can't be read from {from}: {}", go::os_text(&e)))
+        Exit::error(format!("failed to read the password from {from}: {}", go::os_text(&e)))
     })
 }
 
-/// What follows is not waited for.
+/// Reads the first line, without its line ending and without waiting for EOF.
 fn first_line(input: impl BufRead) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     input.take(BYTES_MAX).read_until(b'\n', &mut line)?;
@@ -172,11 +162,11 @@ fn first_line(input: impl BufRead) -> io::Result<Vec<u8>> {
     Ok(line.strip_suffix(b"\r").unwrap_or(line).to_vec())
 }
 
-/// The hash of the password that is given; the same at all members of the cluster.
+/// Reads the new password and hashes it with a salt that is the same on all members.
 fn password(call: &Call, cost: u32, standing: &Standing) -> Result<Bytes, Exit> {
     let line = given_password(call)?;
     if line.is_empty() {
-        return Err(Exit::error("no password was given: its first line is empty"));
+        return Err(Exit::error("no password was given: the first line of the input is empty"));
     }
     if line.len() > PASSWORD_MAX {
         return Err(Exit::error(format!("bcrypt: password length exceeds {PASSWORD_MAX} bytes")));
@@ -191,7 +181,7 @@ fn password(call: &Call, cost: u32, standing: &Standing) -> Result<Bytes, Exit> 
     Ok(parts.format_for_version(bcrypt::Version::TwoA).into_bytes().into())
 }
 
-/// One transaction: all of it or nothing.
+/// Writes all records in one transaction.
 fn write(path: &Path, patience: std::time::Duration, change: &Change) -> Result<(), Exit> {
     let db = file::open(path, false, patience)?;
     let mut tx = db.begin().map_err(file::failed_in(path))?;
@@ -204,28 +194,27 @@ fn write(path: &Path, patience: std::time::Duration, change: &Change) -> Result<
 
 fn explain(dir: &Path, disable: bool, change: &Change) -> Result<(), Exit> {
     let done = match (disable, change.was_enabled) {
-        (true, true) => "authentication is off. To turn it on again: etcdctl auth enable",
-        (true, false) => "authentication was off already",
-        (false, true) => "root has a new password, and the role root",
-        (false, false) => "root has a new password, and the role root; authentication is off",
+        (true, true) => "authentication is disabled. To enable it again, run: etcdctl auth enable",
+        (true, false) => "authentication was already disabled",
+        (false, true) => "root has a new password and the root role",
+        (false, false) => "root has a new password and the root role; authentication is disabled",
     };
     print_line(format!("{}: {done}\nauth revision: {}", dir.display(), change.revision))
 }
 
-/// What else is to be done before members start that have to stay alike. `last`: term and index of the last change here.
+/// Prints the steps that keep the other members consistent. `term` and `index` identify this member's last change.
 fn explain_others(disable: bool, others: usize, (term, index): (u64, u64)) -> Result<(), Exit> {
     let (again, equal, fault) = match disable {
         true => (
             "the same command",
             format!("The last change (here: term {term}, index {index})"),
-            "would take what the others refused",
+            "would apply requests that the others rejected",
         ),
         false => {
-            ("the same command with the same password", "The auth revision".to_owned(), "lacks changes of the users")
+            ("the same command with the same password", "The auth revision".to_owned(), "has missed auth changes")
         }
     };
     print_line(format!(
-        "The cluster has {others} other members: give {again} on each of them before you start any. {equal} must be the same on \
-         all: a member where it is lower {fault}; let that one join anew, with an empty data directory."
+        "The cluster has {others} other members: run {again} on each of them before you start any. {equal} must be the same on all members. A member where it is lower {fault}; remove that member and add it again with an empty data directory."
     ))
 }

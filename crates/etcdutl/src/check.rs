@@ -5,7 +5,7 @@ use crate::standing::Standing;
 use cobra::{Call, Command, Exit, Flag, Kind};
 use std::path::Path;
 
-/// `etcdutl check`.
+/// The `etcdutl check` command group.
 pub const COMMAND: Command = Command {
     usage: "check <subcommand>",
     short: "Checks a data directory that no server is using",

@@ -18,7 +18,7 @@ pub enum Checksum {
     Absent,
     /// The file ends with neither a whole sector nor a checksum: it was truncated or appended to.
     BadLength,
-    /// The checksum is not that of the contents. Holds Go etcdutl's error text.
+    /// The checksum does not match the contents. Holds Go etcdutl's error text.
     Mismatch(String),
 }
 

@@ -1,4 +1,4 @@
-//! The cluster that a restore founds: members from `--initial-cluster`, their ids, and the checks of etcd.
+//! The initial cluster of a restore: parses `--initial-cluster`, derives the IDs and runs etcd's bootstrap checks.
 
 use crate::log;
 use go::log_string;
@@ -6,35 +6,35 @@ use sha1::{Digest as _, Sha1};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::ToSocketAddrs as _;
 
-/// A founding member.
+/// An initial member of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
     pub id: u64,
     pub name: String,
-    /// Sorted.
+    /// Peer URLs, in sorted order.
     pub peer_urls: Vec<String>,
 }
 
 impl Member {
-    /// As conf changes and the bucket `members` hold it.
+    /// Returns the member's JSON encoding, as stored in conf changes and the `members` bucket.
     pub fn json(&self) -> String {
         store::member_json(self.id, &self.peer_urls, &self.name)
     }
 }
 
-/// A founding cluster.
+/// The ID and initial members of a new cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
     pub id: u64,
-    /// By id.
+    /// Members, sorted by ID.
     pub members: Vec<Member>,
 }
 
 impl Cluster {
-    /// From `--initial-cluster` and the token.
+    /// Derives the member and cluster IDs from `--initial-cluster` and the cluster token.
     ///
     /// # Errors
-    /// etcd's text for what is wrong.
+    /// Fails with Go etcd's message if two members get the same ID.
     pub fn new(urls: &BTreeMap<String, Vec<String>>, token: &str) -> Result<Cluster, String> {
         let mut members = Vec::new();
         for (name, peer_urls) in urls {
@@ -59,7 +59,7 @@ fn first_eight(digest: &[u8]) -> u64 {
     u64::from_be_bytes(std::array::from_fn(|i| digest[i]))
 }
 
-/// The id of a founding member: its sorted peer URLs and the cluster's token.
+/// Computes an initial member's ID from its sorted peer URLs and the cluster token.
 fn member_id(peer_urls: &[String], token: &str) -> u64 {
     let mut hash = Sha1::new();
     peer_urls.iter().for_each(|url| hash.update(url));
@@ -67,10 +67,10 @@ fn member_id(peer_urls: &[String], token: &str) -> u64 {
     first_eight(&hash.finalize())
 }
 
-/// Reads `name=url,name=url`.
+/// Parses an `--initial-cluster` value of the form `name=url,name=url`.
 ///
 /// # Errors
-/// etcd's text for the first wrong part.
+/// Returns Go etcd's message for the first invalid URL.
 pub fn initial_cluster(text: &str) -> Result<BTreeMap<String, Vec<String>>, String> {
     let mut urls: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for part in text.split(',').filter(|part| !part.is_empty()) {
@@ -80,10 +80,10 @@ pub fn initial_cluster(text: &str) -> Result<BTreeMap<String, Vec<String>>, Stri
     urls.into_iter().map(|(name, list)| Ok((name, sorted_urls(&list)?))).collect()
 }
 
-/// Reads `url,url`, sorted.
+/// Parses a comma-separated list of URLs and sorts it.
 ///
 /// # Errors
-/// etcd's text for the first wrong one.
+/// Returns Go etcd's message for the first invalid URL.
 pub fn url_list(text: &str) -> Result<Vec<String>, String> {
     sorted_urls(text.split(','))
 }
@@ -93,10 +93,10 @@ fn sorted_urls(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Result<Vec<S
     Ok(go::MemberUrl::parse_all(texts)?.iter().map(ToString::to_string).collect())
 }
 
-/// The checks that a member's configuration must pass before a cluster is founded with it.
+/// Validates a member's bootstrap configuration.
 ///
 /// # Errors
-/// etcd's text.
+/// Returns Go etcd's message if `name` is not in the cluster, its advertised URLs do not match, or a URL is duplicated.
 pub fn verify(name: &str, urls: &BTreeMap<String, Vec<String>>, advertised: &[String]) -> Result<(), String> {
     let Some(own) = urls.get(name) else {
         return Err(format!("couldn't find local name {} in the initial cluster configuration", go::quote(name)));
@@ -112,7 +112,7 @@ pub fn verify(name: &str, urls: &BTreeMap<String, Vec<String>>, advertised: &[St
     Err(format!("initial cluster {} has duplicate url", all.join(",")))
 }
 
-/// What the member advertises must be what the cluster has for it, by address if not by text.
+/// Checks that the advertised peer URLs match the member's `--initial-cluster` entry, either literally or after DNS resolution.
 fn advertise(name: &str, own: &[String], advertised: &[String]) -> Result<(), String> {
     let Err(why) = same_addresses(advertised, own) else { return Ok(()) };
     let join = |urls: Vec<&String>| urls.iter().map(|url| format!("{name}={url}")).collect::<Vec<_>>().join(",");
@@ -124,7 +124,7 @@ fn advertise(name: &str, own: &[String], advertised: &[String]) -> Result<(), St
             advertised.join(",")
         ));
     }
-    // etcd names here what is advertised, not what the cluster has.
+    // Go etcd prints the advertised URLs here instead of the actual `--initial-cluster` entry.
     let claimed = join(advertised.iter().collect());
     let surplus: Vec<&str> = advertised.iter().filter(|url| !own.contains(url)).map(String::as_str).collect();
     if surplus.is_empty() {
@@ -155,7 +155,7 @@ fn same_addresses(a: &[String], b: &[String]) -> Result<(), String> {
     }
 }
 
-/// URLs with their hosts' addresses.
+/// Replaces the host name in each URL with its resolved address.
 fn resolve(urls: &[String]) -> Result<Vec<String>, String> {
     let one = |url: &String| -> Result<String, String> {
         let parsed = go::MemberUrl::parse(url)?;

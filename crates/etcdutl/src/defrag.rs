@@ -1,4 +1,4 @@
-//! `defrag`: writes a member's database anew, without free pages, while no server has it open.
+//! The `defrag` command, which rewrites a stopped member's database without its free pages.
 
 use crate::file;
 use crate::log;
@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 /// Flags of `defrag`.
 pub static FLAGS: &[Flag] =
-    &[Flag::new("data-dir", Kind::Text, "", "data directory that no server uses now (required)").required()];
+    &[Flag::new("data-dir", Kind::Text, "", "Required. Defragments a data directory not in use by etcd.").required()];
 
-/// `defrag --data-dir DIR`.
+/// Runs `defrag --data-dir DIR`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     let dir = call.given.text("data-dir").to_owned();
     let db = Path::new(&dir).join("member/snap/db");
@@ -42,7 +42,7 @@ fn defragment(path: &Path, patience: Duration) -> Result<(), Exit> {
     let fields: Vec<_> = [shown.clone()].into_iter().chain(sizes(&db)).collect();
     log::info("backend/backend.go:537", "defragmenting", &fields);
     let temporary = temporary(path);
-    // A container's processes have the same number each time: one that was killed may have left it. The database is locked.
+    // PIDs repeat in containers, so a killed run may have left a file with this name. Removing it is safe, because this process holds the database lock.
     if let Err(e) = std::fs::remove_file(&temporary)
         && e.kind() != std::io::ErrorKind::NotFound
     {
@@ -57,7 +57,7 @@ fn defragment(path: &Path, patience: Duration) -> Result<(), Exit> {
                 .map_err(|e| Exit::error(format!("rename {}: {}", temporary.display(), go::os_text(&e))))
         });
     if outcome.is_err() {
-        // The old file is as it was; a leftover is cleared by the server's next start.
+        // The original file is intact. If the removal fails, the server deletes the temporary file on its next start.
         let _ = std::fs::remove_file(&temporary);
     }
     outcome?;
@@ -80,7 +80,7 @@ fn defragment(path: &Path, patience: Duration) -> Result<(), Exit> {
     Ok(())
 }
 
-/// A name that a server's start would clear away.
+/// Returns a temporary file name that the server cleans up on startup.
 fn temporary(path: &Path) -> PathBuf {
     path.with_file_name(format!("db.tmp.{}", std::process::id()))
 }

@@ -1,31 +1,28 @@
-//! The manual page, from the table of commands.
+//! Generates the etcdutl man page from the command tree.
 
 use crate::PROGRAM;
 use cobra::manual::{Page, manual};
 
 const PAGE: Page = Page {
-    about: "etcd's files, while no server uses them",
+    about: "offline administration tool for etcd data files",
     description: &[
-        "Works on the files of members that are stopped, and on snapshots: restores and inspects snapshots, defragments and \
-         migrates data directories, hashes what is in them, looks into their pages, saves what is left of a lost cluster, and \
-         gives root a new password. A running cluster is etcdctl's business.",
-        "Files are locked: a command waits for --timeout, and is refused while a server has them open. Commands that only read \
-         change nothing. What goes on is told on standard error.",
+        "Operates on database snapshots and on the files of stopped members. It restores and inspects snapshots, defragments, migrates and hashes data directories, inspects database pages, recovers a cluster that has lost its quorum, and resets the root password. Use etcdctl for a running cluster.",
+        "A command waits up to --timeout for the database file lock, and fails if a server still holds it. Read-only commands do not modify any file. Progress is logged to standard error.",
     ],
     environment: &[(
         "ETCD_VERIFY",
-        "With all, storage_wal or assert: what a command has made or changed is checked before it says that it is done.",
+        "If set to all, storage_wal or assert, commands verify the data that they created or changed before reporting success.",
     )],
     exit: &[
-        ("0", "Done."),
-        ("1", "A file, the disk or the command line is no good; the first line of standard error says why."),
-        ("4", "An output format that the command does not have."),
-        ("128", "Wrong arguments."),
+        ("0", "Success."),
+        ("1", "An invalid file, an I/O error or an invalid command line. Standard error gives the reason."),
+        ("4", "Unsupported output format."),
+        ("128", "Invalid arguments."),
     ],
     see_also: &["etcd", "etcdctl"],
 };
 
-/// `etcdutl.1`.
+/// Returns the contents of the man page `etcdutl.1`.
 pub fn page() -> String {
     manual(&PROGRAM, env!("CARGO_PKG_VERSION"), &PAGE)
 }

@@ -1,4 +1,4 @@
-//! Opening database files without harm: read-only where reading is all, with a limit on the wait for their lock.
+//! Opens database files for the offline tools, read-only where possible and with a timeout on the file lock.
 
 use cobra::{Call, Exit};
 
@@ -9,12 +9,12 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use wal::WalError;
 
-/// How often a locked file is tried again.
+/// Interval between attempts to lock a file.
 const LOCK_POLL: Duration = Duration::from_millis(50);
-/// Budget of the page cache, bytes.
+/// Size of the page cache, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
 
-/// What etcdctl's old spellings wait, which have no `--timeout`.
+/// Lock timeout for the deprecated `etcdctl snapshot` subcommands, which have no `--timeout` flag.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns how long to wait for the file lock. As in bbolt, `--timeout=0` waits forever and a negative value not at all.
@@ -28,18 +28,18 @@ pub fn lock_timeout(call: &Call) -> Duration {
     }
 }
 
-/// The file must be there: bolt would make it.
+/// Checks that a database file exists, because opening a missing one would create it.
 ///
 /// # Errors
-/// `stat F: …`, code 1.
+/// Exits with code 1 and the `stat` error.
 pub fn must_exist(path: &Path) -> Result<(), Exit> {
     std::fs::metadata(path).map(drop).map_err(|e| Exit::error(format!("stat {}: {}", path.display(), go::os_text(&e))))
 }
 
-/// Tries until it is done, or for so long.
+/// Polls `done` until it returns `true` or `timeout` expires, and returns whether it succeeded.
 ///
 /// # Errors
-/// The attempt's own.
+/// Returns the first error from `done`.
 pub fn wait_for(patience: Duration, mut done: impl FnMut() -> Result<bool, Exit>) -> Result<bool, Exit> {
     let start = Instant::now();
     while !done()? {
@@ -54,7 +54,7 @@ pub fn wait_for(patience: Duration, mut done: impl FnMut() -> Result<bool, Exit>
 /// Opens a database file, waiting for its lock.
 ///
 /// # Errors
-/// Locked for too long, or no database.
+/// Fails if the file is still locked after `timeout` or is not a valid database.
 pub fn open(path: &Path, read_only: bool, patience: Duration) -> Result<Db, Exit> {
     let mut opened = None;
     wait_for(patience, || {
@@ -69,16 +69,15 @@ pub fn open(path: &Path, read_only: bool, patience: Duration) -> Result<Db, Exit
     opened.ok_or_else(|| locked(path))
 }
 
-/// A file that somebody else has open.
+/// Returns the error for a database that another process has locked.
 pub fn locked(path: &Path) -> Exit {
     Exit::error(format!(
-        "timeout: {} is locked, so a server has it open; stop the server, or ask it with etcdctl",
+        "timeout: {} is locked, probably by a running server; stop the server, or use etcdctl instead",
         path.display()
     ))
 }
 
-/// The log's error, in the tools' words. What is not there is no fault of the disk's, but was named wrongly: `cure` says how to
-/// name it.
+/// Formats a WAL error for the user. A missing file indicates a wrong path, not a disk failure, so `hint` is appended in that case.
 pub fn log_failed(e: WalError, cure: &str) -> String {
     match e {
         WalError::Io { path, source, .. } if source.kind() == ErrorKind::NotFound => {
@@ -88,7 +87,7 @@ pub fn log_failed(e: WalError, cure: &str) -> String {
     }
 }
 
-/// The page store's error, in the tools' words.
+/// Converts a backend error to a user-facing error.
 pub fn failed(e: Error) -> Exit {
     match e {
         Error::NotADatabase { path, what } => Exit::error(format!(
@@ -100,7 +99,7 @@ pub fn failed(e: Error) -> Exit {
     }
 }
 
-/// Returns a function for `map_err` that is like [`failed`], and names the database file in errors that lack its path.
+/// Returns a function for `map_err` that works like `db_error`, and adds the database path to errors that lack it.
 pub fn failed_in(path: &Path) -> impl Fn(Error) -> Exit + Copy + '_ {
     move |e| match e {
         Error::NotADatabase { .. } | Error::Locked { .. } => failed(e),

@@ -1,4 +1,4 @@
-//! `hashkv`: the hash that the HashKV request answers, computed from a file. The file is only read.
+//! The `hashkv` command, which computes the result of the HashKV RPC from a database file without modifying it.
 
 use crate::checksum::{self, Checksum};
 use crate::file;
@@ -11,25 +11,25 @@ use std::path::Path;
 
 /// Flags of `hashkv`.
 pub static FLAGS: &[Flag] =
-    &[Flag::new("rev", Kind::Int, "0", "newest revision to hash (default: the newest there is)")];
+    &[Flag::new("rev", Kind::Int, "0", "maximum revision to hash (default: latest revision)")];
 
-/// A hash and what it covers.
+/// A key-value hash and the range of revisions that it covers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KvHash {
     pub hash: u32,
     pub revision: i64,
-    /// -1: never compacted.
+    /// Revision of the last compaction, or -1 if there has been none.
     pub compact_revision: i64,
 }
 
-/// `hashkv FILE`.
+/// Runs `hashkv FILE`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     let path = call.arg(0);
     let format = crate::Format::from_flags(&call.given)?;
     file::must_exist(Path::new(&path))?;
     let db = file::open(Path::new(&path), true, file::lock_timeout(call))?;
     let hash = of(&db.view(), call.given.int("rev"))?;
-    // Not an error, because comparing hashes is how one finds out what a damaged backup still holds.
+    // This is not an error, because comparing hashes helps to find out what a corrupted backup still holds.
     if let Checksum::Mismatch(_) = checksum::verify_path(Path::new(&path))? {
         cobra::advice::hint(format!(
             "{path} does not match its sha256 checksum; this is the hash of a damaged snapshot"
@@ -48,14 +48,14 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     )
 }
 
-/// The hash of all records up to `revision` (0: all), as `mvcc`'s `hashByRev` computes it.
+/// Hashes the records up to `revision`, or all records if it is 0, like `hashByRev` in Go etcd's `mvcc`.
 ///
 /// # Errors
-/// A revision that is compacted or not there yet, or a file that can't be read.
+/// Fails if the revision is compacted or in the future, or the file cannot be read.
 pub fn of(view: &View, revision: i64) -> Result<KvHash, Exit> {
     let compacted = compact_revision(view)?;
     let mut newest = 1.max(compacted);
-    // Where each key stood at the revision; a deleted key is not kept.
+    // The latest revision of each key that is live at `revision`.
     let mut kept: HashMap<Bytes, (i64, i64)> = HashMap::new();
     for record in records(view)? {
         let record = record?;
@@ -87,7 +87,7 @@ pub fn of(view: &View, revision: i64) -> Result<KvHash, Exit> {
     Ok(KvHash { hash: crc, revision: at, compact_revision: compacted })
 }
 
-/// Records that a compaction is about to remove don't count, so that members agree however far they are with it.
+/// Returns whether a record is included in the hash. Records that a running compaction will remove are excluded, so that members agree regardless of their compaction progress.
 fn counts(record: &Record, at: i64, compacted: i64, kept: &HashMap<Bytes, (i64, i64)>) -> bool {
     if record.main > at || record.tombstone && record.main == compacted {
         return false;
@@ -95,7 +95,7 @@ fn counts(record: &Record, at: i64, compacted: i64, kept: &HashMap<Bytes, (i64, 
     kept.is_empty() || record.main > compacted || kept.get(&record.key) == Some(&(record.main, record.sub))
 }
 
-/// The last compaction that was begun.
+/// Returns the revision of the latest scheduled or finished compaction, or -1 if there is none.
 fn compact_revision(view: &View) -> Result<i64, Exit> {
     let mut newest = -1;
     for name in [&b"scheduledCompactRev"[..], b"finishedCompactRev"] {

@@ -1,12 +1,14 @@
-//! The offline tool, and what `etcdctl` shares with it.
+//! `etcdutl`, the offline administration tool, and the helpers that it shares with `etcdctl`.
 //!
-//! * [`table`] prints tables as Go's tools do; [`prompt`] asks for passwords, and [`terminal`] sets the modes for that.
-//! * `status`, `hashkv`, `restore`, `defrag`, `migrate`, `recover`, `auth`, `bbolt`, `check` are the commands; [`PROGRAM`] is their table.
-//! * [`dump`] has etcd's tools for developers.
+//! * [`table`] prints tables as Go's tools do. [`prompt`] reads passwords, and [`terminal`] sets the terminal modes for it.
+//! * `status`, `hashkv`, `restore`, `defrag`, `migrate`, `recover`, `auth`, `bbolt` and `check` implement the commands listed in [`PROGRAM`].
+//! * [`dump`] implements the `etcd-dump-*` developer tools.
 //!
-//! Invariants: files are damaged until proved otherwise (an error names the cause, nothing panics); a command that reads
-//! changes nothing; a command that writes makes its result durable before it says so.
-#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic where nobody reads: cobra prints")]
+//! Invariants:
+//! * Any input file may be corrupted. Corruption produces an error that names the cause, never a panic.
+//! * Read-only commands do not modify files.
+//! * Commands that write make their result durable before they report success.
+#![deny(clippy::print_stdout, clippy::print_stderr, reason = "they panic on a closed pipe; print through cobra")]
 
 mod auth;
 mod bbolt;
@@ -34,7 +36,7 @@ mod verify;
 pub use restore::{FLAGS as RESTORE_FLAGS, run as snapshot_restore};
 pub use status::run as snapshot_status;
 
-/// What reads bytes from outside, opened to the fuzzer.
+/// Parsers of untrusted input, exported for fuzzing.
 #[doc(hidden)]
 pub mod decoders {
     pub use crate::cluster::{initial_cluster, url_list};
@@ -45,19 +47,19 @@ pub mod decoders {
 use cobra::{Call, Command, Exit, Flag, Kind, Parsed, Program, completion, help_command, print_line};
 
 const GLOBALS: &[Flag] = &[
-    Flag::new("write-out", Kind::Text, "simple", "output format: fields, json, protobuf, simple or table")
+    Flag::new("write-out", Kind::Text, "simple", "set the output format (fields, json, protobuf, simple, table)")
         .short('w')
         .offers(&["fields", "json", "protobuf", "simple", "table"]),
-    Flag::new("timeout", Kind::Duration, "10s", "how long to wait for a database that is locked (0: for ever)"),
+    Flag::new("timeout", Kind::Duration, "10s", "time to wait to obtain a file lock on db file, 0 to block indefinitely"),
 ];
 
-/// etcdutl.
+/// Definition of the `etcdutl` program.
 pub static PROGRAM: Program = Program {
     root: Command { usage: "etcdutl", persistent: GLOBALS, commands: COMMANDS, ..Command::EMPTY },
     groups: &[],
     pointer: "",
     repeats_errors: cobra::Repeats::Line,
-    former: &[("backup", "etcdctl snapshot save FILE; of a member that is stopped, a copy of its data directory")],
+    former: &[("backup", "etcdctl snapshot save FILE, or a copy of the data directory of a stopped member")],
 };
 
 const COMMANDS: &[Command] = &[
@@ -66,11 +68,8 @@ const COMMANDS: &[Command] = &[
     check::COMMAND,
     Command {
         usage: "recover <data dir>[=<wal dir>] [data dir...] [--data-dir {output dir}] [options]",
-        short: "Finds the member that has most, and makes a new cluster of what it has",
-        long: "Finds the member that has most, and makes a new cluster of what it has.\n\nIt reads the data directories that \
-               are left of a cluster, tells which of them has most and what would be lost, and leaves them as they are. Where \
-               a member's log lies outside of its data directory (etcd's --wal-dir), name both: DATA-DIR=WAL-DIR.\n\nWith \
-               --data-dir the first member of a new cluster is made there; the flags are about that one.",
+        short: "Recovers a cluster from the most up-to-date surviving data directory",
+        long: "Recovers a cluster from the most up-to-date surviving data directory.\n\nReads the remaining data directories of a cluster without modifying them, and reports which is the most up to date and what data would be lost. If a member's WAL is outside its data directory (etcd's --wal-dir), pass both as DATA-DIR=WAL-DIR.\n\nWith --data-dir, also creates the first member of a new cluster in that directory. The other flags configure that member.",
         flags: recover::FLAGS,
         is_ours: true,
         run: Some(recover::run),
@@ -78,25 +77,25 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "defrag",
-        short: "Gives unused space of a data directory's database back",
+        short: "Defragments the storage of the etcd",
         flags: defrag::FLAGS,
         run: Some(defrag::run),
         ..Command::EMPTY
     },
     Command {
         usage: "snapshot",
-        short: "Snapshot files of a member's database",
+        short: "Manages etcd node snapshots",
         commands: &[
             Command {
                 usage: "restore <filename> --data-dir {output dir} [options]",
-                short: "Makes a data directory from a snapshot file",
+                short: "Restores an etcd member snapshot to an etcd directory",
                 flags: RESTORE_FLAGS,
                 run: Some(snapshot_restore),
                 ..Command::EMPTY
             },
             Command {
                 usage: "status <filename>",
-                short: "Verifies a snapshot file and prints its hash, revision, keys and size",
+                short: "Gets backend snapshot status of a given file",
                 run: Some(snapshot_status),
                 ..Command::EMPTY
             },
@@ -105,7 +104,7 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "hashkv <filename>",
-        short: "Prints a hash of a database file's key-value history",
+        short: "Prints the KV history hash of a given file",
         flags: hashkv::FLAGS,
         exactly: Some(1),
         run: Some(hashkv::run),
@@ -113,20 +112,20 @@ const COMMANDS: &[Command] = &[
     },
     Command {
         usage: "migrate",
-        short: "Makes a data directory fit another version of etcd",
+        short: "Migrates schema of etcd data dir files to make them compatible with different etcd version",
         flags: migrate::FLAGS,
         run: Some(migrate::run),
         ..Command::EMPTY
     },
-    Command { usage: "version", short: "Prints etcdutl's version", run: Some(version), ..Command::EMPTY },
+    Command { usage: "version", short: "Prints the version of etcdutl", run: Some(version), ..Command::EMPTY },
     Command {
         usage: "completion [bash|zsh|fish|powershell]",
-        short: "Prints a completion script for a shell",
+        short: "Generate completion script",
         one_of: completion::SHELLS,
         run: Some(completion::run),
         ..Command::EMPTY
     },
-    Command { usage: "help [command]", short: "Explains a command", run: Some(help_command), ..Command::EMPTY },
+    Command { usage: "help [command]", short: "Help about any command", run: Some(help_command), ..Command::EMPTY },
 ];
 
 fn version(_: &mut Call) -> Result<(), Exit> {
@@ -134,7 +133,7 @@ fn version(_: &mut Call) -> Result<(), Exit> {
     print_line(format!("etcdutl version: {}\nAPI version: {api}", api::version::SERVER))
 }
 
-/// Output formats that the commands here have.
+/// An output format of etcdutl.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Format {
     Simple,
@@ -145,7 +144,7 @@ pub(crate) enum Format {
 }
 
 impl Format {
-    /// From `--write-out`.
+    /// Parses the `--write-out` flag.
     pub fn from_flags(given: &Parsed) -> Result<Format, Exit> {
         cobra::advice::set_output_format(given.text("write-out"));
         match given.text("write-out") {
@@ -159,7 +158,7 @@ impl Format {
     }
 }
 
-/// Prints one row. `row`: title, text for people, exact text; `fields` and `json` name the columns in those formats.
+/// Prints one row of (title, human-readable value, exact value) columns. `fields` and `json` are the column names in those formats.
 fn print(format: Format, row: &[(&str, String, String)], fields: &[&str], json: &[&str]) -> Result<(), Exit> {
     let text = match format {
         Format::Simple => row.iter().map(|(_, text, _)| text.as_str()).collect::<Vec<_>>().join(", ") + "\n",

@@ -1,16 +1,16 @@
-//! Progress on standard error, in zap's console style: time, level, caller, message, fields; tabs between.
+//! Logs to standard error in zap's console format: time, level, caller, message and fields, separated by tabs.
 
-/// One line. `fields`: name, and its value as JSON.
+/// Logs a message at level `info`. The values in `fields` must already be JSON-encoded.
 pub fn info(caller: &str, message: &str, fields: &[(&str, String)]) {
     line("info", caller, message, fields);
 }
 
-/// A warning.
+/// Logs a message at level `warn`.
 pub fn warn(caller: &str, message: &str, fields: &[(&str, String)]) {
     line("warn", caller, message, fields);
 }
 
-/// What makes the command fail. Go's tool adds a trace of its stack.
+/// Logs a message at level `error`, without the stack trace that Go's etcdutl adds.
 pub fn error(caller: &str, message: &str, fields: &[(&str, String)]) {
     line("error", caller, message, fields);
 }

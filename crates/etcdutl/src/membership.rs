@@ -1,9 +1,9 @@
-//! The membership as etcd's v2 store, which `.snap` files hold for releases before 3.8.
+//! Encodes the cluster membership as a v2 store, which `.snap` files contain for releases before 3.8.
 
 use crate::cluster::Member;
 use go::json_string;
 
-/// Slots of the store's ring of events.
+/// Capacity of the v2 store's event history.
 const EVENTS: usize = 1000;
 const NEVER: &str = "0001-01-01T00:00:00Z";
 
@@ -15,7 +15,7 @@ fn node(path: &str, index: usize, value: &str, children: &str) -> String {
     )
 }
 
-/// The store's JSON, to the byte as Go writes it after members joined in this order.
+/// Returns the v2 store's JSON, byte-identical to Go etcd's after `members` were added in this order.
 pub fn v2_json(members: &[Member]) -> String {
     let attributes = |member: &Member| {
         let urls: Vec<String> = member.peer_urls.iter().map(|url| json_string(url)).collect();

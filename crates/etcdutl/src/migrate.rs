@@ -1,7 +1,6 @@
-//! `migrate`: makes a data directory fit another minor version of etcd, while no server has it open.
+//! The `migrate` command, which converts a stopped member's data directory to another minor version of etcd.
 //!
-//! Between 3.5, 3.6 and 3.7 one field differs: `meta/storageVersion`, which 3.5 does not know. A directory goes up or
-//! down one minor at a time; it goes down only where the log holds nothing that the older version can't read.
+//! Versions 3.5, 3.6 and 3.7 differ only in the field `meta/storageVersion`, which 3.5 lacks. Migration proceeds one minor version at a time. A downgrade requires that the older version can read every entry in the WAL.
 
 use crate::{file, log};
 use api::raft::{Entry, EntryKind};
@@ -15,24 +14,24 @@ use wal::Wal;
 
 /// Flags of `migrate`.
 pub static FLAGS: &[Flag] = &[
-    Flag::new("data-dir", Kind::Text, "", "data directory that no server uses now (required)").required(),
-    Flag::new("target-version", Kind::Text, "", "version to fit, such as 3.6; 3.5 at least (required)").required(),
-    Flag::switch("force", "set the version even where the data may not fit it: that version may not start"),
+    Flag::new("data-dir", Kind::Text, "", "Path to the etcd data dir").required(),
+    Flag::new("target-version", Kind::Text, "", "Target etcd version to migrate contents of data dir. Minimal value 3.5. Format \"X.Y\" for example 3.6.").required(),
+    Flag::switch("force", "Ignore migration failure and forcefully override storage version. Not recommended."),
 ];
 
 const META: &[u8] = b"meta";
 const STORAGE_VERSION: &[u8] = b"storageVersion";
 const TERM: &[u8] = b"term";
-/// The oldest version there is a way to.
+/// The oldest supported target version.
 const OLDEST: Version = minor(3, 5);
-/// Versions that have the field, each with a step to and from the one before it.
+/// Versions that store `storageVersion`. Each can be migrated to and from its predecessor.
 const STEPS: &[Version] = &[minor(3, 6), minor(3, 7)];
 
 const fn minor(major: u64, minor: u64) -> Version {
     Version { major, minor, patch: 0 }
 }
 
-/// `migrate --data-dir DIR --target-version X.Y`.
+/// Runs `migrate --data-dir DIR --target-version X.Y`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     let target = target(call.given.text("target-version")).map_err(Exit::arguments)?;
     let dir = Path::new(call.given.text("data-dir"));
@@ -59,20 +58,20 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     crate::verify::directory(dir, None)
 }
 
-/// Reads `--target-version`, refusing with the texts of etcd and of go-semver.
+/// Parses `--target-version`, with the error messages of Go etcd and go-semver.
 fn target(text: &str) -> Result<Version, String> {
     if text.matches('.').count() != 1 {
         return Err(format!("wrong target version format, expected \"X.Y\", got {}", go::quote(text)));
     }
     let failed = |why: String| format!("failed to parse target version: {why}");
-    // go-semver cuts these off before it counts the dots, and of two one is etcd's own.
+    // go-semver strips `+` and `-` suffixes before counting dots, which also strips the `.0` that etcd appends.
     let core = text.split(['+', '-']).next().unwrap_or_default();
     if core != text {
         return Err(failed(format!("{core} is not in dotted-tri format")));
     }
     let number = |digits: &str| go::parse_int(digits, 10).map_err(|e| failed(e.to_string()));
     let (x, y) = text.split_once('.').unwrap_or((text, ""));
-    // Without a sign no number is negative.
+    // The numbers cannot be negative, because `-` was rejected above.
     let version = minor(number(x)?.unsigned_abs(), number(y)?.unsigned_abs());
     if version < OLDEST {
         return Err(format!("target version {} not supported. Minimal \"3.5\"", go::quote(short(version))));
@@ -80,12 +79,12 @@ fn target(text: &str) -> Result<Version, String> {
     Ok(version)
 }
 
-/// `3.6`.
+/// Formats a version as `major.minor`.
 fn short(version: Version) -> String {
     format!("{}.{}", version.major, version.minor)
 }
 
-/// The version whose servers left the database: the field, or 3.5 where there is none.
+/// Returns the database's `storageVersion`, or 3.5 if it has a term but no version.
 fn present(view: &View) -> Result<Version, Exit> {
     let stored =
         |name: &[u8]| view.get(META, name).map_err(file::failed_in(view.path())).map(Option::unwrap_or_default);
@@ -103,7 +102,7 @@ fn present(view: &View) -> Result<Version, Exit> {
     Err(Exit::error("missing term information"))
 }
 
-/// The oldest version that can read what the log holds since its last snapshot. `None`: any.
+/// Returns the oldest version that can read the WAL entries after the last raft snapshot, or `None` if any version can.
 fn needed_by_log(dir: &Path) -> Result<Option<Version>, String> {
     let disk = RealDisk::shared();
     let snapshots = wal::valid_snapshots(&disk, dir).map_err(|e| format!("failed to get the lastest snapshot: {e}"))?;
@@ -113,10 +112,10 @@ fn needed_by_log(dir: &Path) -> Result<Option<Version>, String> {
     Ok(needed?.into_iter().flatten().max())
 }
 
-/// One request is newer than 3.5: a mark that names a version by itself, for tests of downgrades.
+/// Returns the oldest version that can read `entry`, or `None` if any version can. The only request newer than 3.5 is `DowngradeVersionTestRequest`, which carries its own version.
 ///
 /// # Errors
-/// The entry is no request, or its mark no version.
+/// Fails if the entry or its version cannot be decoded.
 pub fn needed_by_entry(entry: &Entry) -> Result<Option<Version>, String> {
     if entry.kind != EntryKind::Normal {
         return Ok(None);
@@ -124,11 +123,11 @@ pub fn needed_by_entry(entry: &Entry) -> Result<Option<Version>, String> {
     let failed = |why: &dyn std::fmt::Display| format!("failed to read wal: entry {}: {why}", entry.index);
     let request = api::wire::decode_entry(&entry.data).map_err(|e| failed(&e))?;
     let Some(mark) = request.downgrade_version_test else { return Ok(None) };
-    let version = Version::parse(&mark.ver).ok_or_else(|| failed(&format!("{:?} is no version", mark.ver)))?;
+    let version = Version::parse(&mark.ver).ok_or_else(|| failed(&format!("invalid version {:?}", mark.ver)))?;
     Ok(Some(version.max(minor(3, 6))))
 }
 
-/// The versions on the way, the last of them the target.
+/// Returns the sequence of versions to migrate through, ending with `target`.
 fn steps(present: Version, target: Version) -> Result<Vec<Version>, String> {
     let failed = |why: &str| format!("cannot create migration plan: {why}");
     if present.major != target.major {
@@ -140,7 +139,7 @@ fn steps(present: Version, target: Version) -> Result<Vec<Version>, String> {
     let (mut at, mut steps) = (minor(present.major, present.minor), Vec::new());
     while at != target {
         let up = at < target;
-        // What a step changes belongs to the newer of its two versions.
+        // Each schema change is defined by the newer of the two versions.
         let newer = if up { minor(at.major, at.minor + 1) } else { at };
         if !STEPS.contains(&newer) {
             return Err(failed(&format!("version \"{newer}\" is not supported")));
@@ -189,7 +188,7 @@ fn force(db: &Db, target: Version, why: &str) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Sets the field, or clears it for 3.5. Durable when this returns.
+/// Durably sets `storageVersion`, or deletes it for 3.5.
 fn store(db: &Db, version: Version) -> Result<(), Exit> {
     let mut tx = db.begin().map_err(file::failed_in(db.path()))?;
     if version > OLDEST {
@@ -250,7 +249,7 @@ mod tests {
         assert_eq!(marked("3.7.0"), Ok(Some(minor(3, 7))));
         assert!(marked("x").is_err());
         assert_eq!(readable(minor(3, 7), minor(3, 6), Some(minor(3, 6))), Ok(()));
-        assert_eq!(readable(minor(3, 5), minor(3, 6), Some(minor(3, 7))), Ok(()), "going up is always possible");
+        assert_eq!(readable(minor(3, 5), minor(3, 6), Some(minor(3, 7))), Ok(()), "upgrades are always allowed");
         assert!(readable(minor(3, 7), minor(3, 6), Some(minor(3, 7))).is_err());
     }
 }

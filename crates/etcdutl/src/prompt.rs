@@ -1,26 +1,25 @@
-//! Passwords, asked for without showing what is typed.
+//! Prompts for passwords without echoing them.
 
 use crate::terminal::Modes;
 use cobra::{Exit, print};
 use std::io::{self, BufRead};
 
-/// Bytes of a password that are read.
+/// Maximum number of bytes read for a password.
 const BYTES_MAX: usize = 1 << 16;
-/// What the shell sees of a command whose password was not given.
+/// Exit code when the user cancels the password prompt.
 const INTERRUPTED: u8 = 255;
-/// What Ctrl-C types where it interrupts nothing.
+/// The byte that Ctrl-C produces when terminal signals are disabled.
 const CTRL_C: u8 = 3;
-/// Nothing is shown, and Ctrl-C ends a line instead of the process: the terminal is to be as it was first. A handler of tokio's
-/// would stay, and what runs behind the prompt would not end by Ctrl-C any more.
+/// `stty` modes for a password prompt. Echo is off, and Ctrl-C ends the line instead of killing the process, so that the terminal can be restored first. A tokio signal handler would not work, because it stays installed and would disable Ctrl-C for the rest of the command.
 const HIDDEN: [&str; 4] = ["-echo", "-isig", "eol", "^C"];
 
-/// Prints the label and reads a line, without the blanks around it.
+/// Prints `label` and reads a password line, with surrounding whitespace removed.
 ///
 /// # Errors
-/// Standard input can't be read, standard output not written, or Ctrl-C was typed (code 255).
+/// Fails on an I/O error, or with exit code 255 if the user presses Ctrl-C.
 pub fn password(label: &str) -> Result<String, Exit> {
     let failed = |e: io::Error| Exit::error(format!("failed during password entry: {}", go::os_text(&e)));
-    // Before the label: who waits for that may type at once.
+    // Disable echo before printing the prompt, because input may follow it immediately.
     let hidden = Modes::set(&HIDDEN).map_err(failed)?;
     let ends: &[u8] = if hidden.is_some() { &[b'\n', CTRL_C] } else { b"\n" };
     print(label)?;
@@ -34,10 +33,10 @@ pub fn password(label: &str) -> Result<String, Exit> {
     }
 }
 
-/// A new password for a user, typed twice.
+/// Prompts twice for a user's new password.
 ///
 /// # Errors
-/// As of [`password`]; or nothing was typed, or two different ones (code 128).
+/// Fails like [`password`], or with exit code 128 if the password is empty or the two entries differ.
 pub fn new_password(user: &str) -> Result<String, Exit> {
     let typed = password(&format!("Password of {user}: "))?;
     if typed.is_empty() {
@@ -49,17 +48,17 @@ pub fn new_password(user: &str) -> Result<String, Exit> {
     }
 }
 
-/// The first word of the next line of standard input, without a prompt: for scripts.
+/// Reads the first word of the next line of standard input without a prompt, for use in scripts.
 ///
 /// # Errors
-/// Standard input can't be read.
+/// Fails if standard input cannot be read.
 pub fn word() -> Result<String, Exit> {
     let line = line_of(io::stdin().lock(), b"\n");
     let line = line.map_err(|e| Exit::error(format!("failed to read a password: {}", go::os_text(&e))))?;
     Ok(line.split_whitespace().next().unwrap_or_default().to_owned())
 }
 
-/// The bytes up to one that ends a line, and that; what follows stays for whoever reads next.
+/// Reads up to and including the first byte that is in `ends`, and leaves the remaining input unread.
 fn line_of(input: impl BufRead, ends: &[u8]) -> io::Result<String> {
     let mut line = Vec::new();
     for byte in input.bytes().take(BYTES_MAX) {

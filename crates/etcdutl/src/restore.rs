@@ -1,13 +1,12 @@
-//! `snapshot restore`: a snapshot file becomes the data directory of a new cluster's member.
+//! The `snapshot restore` command, which turns a database snapshot into the data directory of a new cluster's member.
 //!
 //! ```text
 //! DATA/member/snap/db                      the snapshot, with the new members, index = number of members, term 1
 //! DATA/member/snap/…1-….snap               the membership, for releases before 3.8
-//! WAL/0000000000000000-0000000000000000.wal   one conf change a member, all committed, then the snapshot's record
+//! WAL/0000000000000000-0000000000000000.wal   a committed conf change per member, then a snapshot record
 //! ```
 //!
-//! The file's checksum is proved before anything is made, so a refused restore leaves nothing behind. A restore that lets
-//! revisions go back says so.
+//! The checksum is verified before any file is created, so a rejected snapshot leaves nothing behind. A restore without a revision bump prints a warning, because revisions may go backward.
 
 use crate::checksum::{self, Checksum};
 use crate::cluster::{self, Cluster};
@@ -32,19 +31,19 @@ const COPY_BYTES: usize = 1 << 20;
 
 /// Flags of `snapshot restore`.
 pub const FLAGS: &[Flag] = &[
-    Flag::new("data-dir", Kind::Text, "", "directory to make (default: NAME.etcd)"),
-    Flag::new("wal-dir", Kind::Text, "", "directory of the log (default: inside the data directory)"),
-    Flag::new("initial-cluster", Kind::Text, "default=http://localhost:2380", "members of the new cluster"),
-    Flag::new("initial-cluster-token", Kind::Text, "etcd-cluster", "token of the new cluster"),
-    Flag::new("initial-advertise-peer-urls", Kind::Text, "http://localhost:2380", "this member's peer URLs"),
-    Flag::new("name", Kind::Text, "default", "this member's name"),
-    Flag::switch("skip-hash-check", "take a file without a checksum, such as a copy from a data directory"),
-    Flag::new("initial-memory-map-size", Kind::Uint, "10737418240", "has no effect here: the file is not mapped"),
-    Flag::new("bump-revision", Kind::Uint, "0", "how far to raise the newest revision"),
-    Flag::switch("mark-compacted", "count everything up to the raised revision as compacted (with --bump-revision)"),
+    Flag::new("data-dir", Kind::Text, "", "Path to the output data directory"),
+    Flag::new("wal-dir", Kind::Text, "", "Path to the WAL directory (use --data-dir if none given)"),
+    Flag::new("initial-cluster", Kind::Text, "default=http://localhost:2380", "Initial cluster configuration for restore bootstrap"),
+    Flag::new("initial-cluster-token", Kind::Text, "etcd-cluster", "Initial cluster token for the etcd cluster during restore bootstrap"),
+    Flag::new("initial-advertise-peer-urls", Kind::Text, "http://localhost:2380", "List of this member's peer URLs to advertise to the rest of the cluster"),
+    Flag::new("name", Kind::Text, "default", "Human-readable name for this member"),
+    Flag::switch("skip-hash-check", "Ignore snapshot integrity hash value (required if copied from data directory)"),
+    Flag::new("initial-memory-map-size", Kind::Uint, "10737418240", "Initial memory map size of the database in bytes. Has no effect in oxetcd, which does not memory-map the database"),
+    Flag::new("bump-revision", Kind::Uint, "0", "How much to increase the latest revision after restore"),
+    Flag::switch("mark-compacted", "Mark the latest revision after restore as the point of scheduled compaction (required if --bump-revision > 0, disallowed otherwise)"),
 ];
 
-/// The cluster that is founded, and where its member's files go.
+/// The parameters of a restore: the new cluster, and the paths of the member's files.
 pub struct Plan {
     source: PathBuf,
     pub data_dir: PathBuf,
@@ -56,7 +55,7 @@ pub struct Plan {
     map_bytes: u64,
 }
 
-/// `snapshot restore FILE`.
+/// Runs `snapshot restore FILE`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("snapshot restore requires exactly one argument"));
@@ -71,21 +70,19 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// A cluster that goes back in revisions looks healthy while its clients go wrong: nothing else will tell them.
+/// Warns that revisions may go backward. This is the only notice, because such a cluster looks healthy while its clients miss changes.
 fn warn_of_old_revisions(newest: i64) {
     tell(format!(
-        "WARNING: the restored cluster goes on at revision {newest}. Clients that saw later ones (watches, caches, \
-         Kubernetes) will miss changes without an error.\n\
-         WARNING: to make them read anew, restore all members with --bump-revision 1000000000 --mark-compacted."
+        "WARNING: the restored cluster resumes at revision {newest}. Clients that saw later revisions (watches, caches, Kubernetes) will miss changes without an error.\nWARNING: to force them to resync, restore all members with --bump-revision 1000000000 --mark-compacted."
     ));
 }
 
-/// As flags of [`FLAGS`] have it.
+/// Builds a restore plan from the values of [`FLAGS`].
 fn plan(call: &Call, source: &Path) -> Result<Plan, Exit> {
     let given = &call.given;
     let (bump, marks) = (given.uint("bump-revision"), given.is_true("mark-compacted"));
     if (bump > 0) != marks {
-        return Err(Exit::arguments("--mark-compacted and --bump-revision are given together"));
+        return Err(Exit::arguments("--mark-compacted and --bump-revision must be used together"));
     }
     let name = given.text("name").to_owned();
     let data_dir = match given.text("data-dir") {
@@ -113,18 +110,18 @@ fn plan(call: &Call, source: &Path) -> Result<Plan, Exit> {
 }
 
 impl Plan {
-    /// From the flags of [`FLAGS`], for the database in this file.
+    /// Builds a plan to restore the database at `source`, from the values of [`FLAGS`].
     ///
     /// # Errors
-    /// etcd's text for what is wrong with them.
+    /// Fails if the flags are invalid, with Go etcd's message where it has one.
     pub fn new(call: &Call, source: &Path) -> Result<Plan, Exit> {
         plan(call, source)
     }
 
-    /// Nothing may be overwritten.
+    /// Checks that the restore will not overwrite existing data.
     ///
     /// # Errors
-    /// Something is there.
+    /// Fails if the data directory is not empty or the WAL directory exists.
     pub fn vacant(&self) -> Result<(), Exit> {
         vacant(self)
     }
@@ -133,25 +130,25 @@ impl Plan {
         self.data_dir.join("member/snap")
     }
 
-    /// The new member's database.
+    /// Returns the path of the new member's database.
     pub fn database(&self) -> PathBuf {
         self.snap_dir().join("db")
     }
 
-    /// Makes the directories, and the database from the first bytes of a file.
+    /// Creates the directories and copies the first `size` bytes of `source` to the new database.
     ///
     /// # Errors
-    /// They can't be read or written.
+    /// Fails on an I/O error.
     pub fn copy(&self, source: &mut File, size: u64) -> Result<(), Exit> {
         let text = |e: std::io::Error| Exit::error(format!("{}: {}", self.data_dir.display(), go::os_text(&e)));
         std::fs::DirBuilder::new().recursive(true).mode(0o700).create(self.snap_dir()).map_err(text)?;
         copy(source, size, &self.database()).map_err(text)
     }
 
-    /// Makes the database that was copied the one of a new cluster's member, with a log; says so where revisions go back.
+    /// Writes the new membership to the copied database and creates the WAL. Warns if the revision is not bumped.
     ///
     /// # Errors
-    /// The database can't be read, or the disk failed.
+    /// Fails if the database is invalid or on an I/O error.
     pub fn found(&self) -> Result<(), Exit> {
         let newest = change_database(self, &self.database())?;
         write_log(self, &self.snap_dir())?;
@@ -178,7 +175,7 @@ impl Plan {
     }
 }
 
-/// Nothing is overwritten.
+/// Fails if the data directory is not empty or the WAL directory exists.
 fn vacant(plan: &Plan) -> Result<(), Exit> {
     let taken = match std::fs::read_dir(&plan.data_dir) {
         Ok(mut entries) => entries.next().is_some(),
@@ -194,7 +191,7 @@ fn vacant(plan: &Plan) -> Result<(), Exit> {
     }
 }
 
-/// Opens the snapshot and proves its checksum. Answers the file, at its start, and the bytes of the database in it.
+/// Opens the snapshot file and verifies its checksum. Returns the rewound file and the database size without the checksum.
 fn verified(plan: &Plan) -> Result<(File, u64), Exit> {
     let shown = plan.source.display();
     let text = |what: &str, e: &std::io::Error| Exit::error(format!("{what} {shown}: {}", go::os_text(e)));
@@ -235,7 +232,7 @@ fn copy(source: &mut File, size: u64, target: &Path) -> std::io::Result<()> {
     file.sync_all()
 }
 
-/// New members, new index and term, and the raised revision, in one transaction. Answers the snapshot's revision.
+/// Replaces the members, resets the index and term, and bumps the revision, all in one transaction. Returns the revision before the bump.
 fn change_database(plan: &Plan, path: &Path) -> Result<i64, Exit> {
     let db = file::open(path, false, Duration::ZERO)?;
     let newest = status::records(&db.view())?.try_fold(0, |_, record| record.map(|r| r.main))?;
@@ -282,7 +279,7 @@ fn raise(newest: i64, bump: u64) -> Result<i64, Exit> {
     let raised = i64::try_from(bump).ok().and_then(|bump| newest.checked_add(bump));
     let raised = raised.filter(|raised| *raised <= store::REVISION_MAX).ok_or_else(|| {
         Exit::error(format!(
-            "--bump-revision={bump} raises revision {newest} beyond the largest that members start with ({})",
+            "--bump-revision={bump} raises revision {newest} beyond the largest supported revision ({})",
             store::REVISION_MAX
         ))
     })?;
@@ -306,12 +303,12 @@ fn revision_bytes(main: i64) -> Bytes {
     bytes.into()
 }
 
-/// Log and `.snap` of a cluster whose only past is that its members joined.
+/// Writes the WAL and `.snap` file of a new cluster, whose only entries add its members.
 fn write_log(plan: &Plan, snap_dir: &Path) -> Result<(), Exit> {
     let failed = |e: wal::WalError| Exit::error(e);
     let members = &plan.cluster.members;
     let own =
-        members.iter().find(|m| m.name == plan.name).ok_or_else(|| Exit::error("the member is not its cluster's"))?;
+        members.iter().find(|m| m.name == plan.name).ok_or_else(|| Exit::error("--name is not in --initial-cluster"))?;
     let metadata = Metadata { node_id: Some(own.id), cluster_id: Some(plan.cluster.id) };
     let disk = RealDisk::shared();
     let mut log = Wal::create(disk.clone(), &plan.wal_dir, metadata.encode_to_vec().into(), WalOptions::default())

@@ -1,4 +1,4 @@
-//! What a member's files say of it while no server uses them: who it is, how far its log goes, how far it is applied.
+//! Reads a stopped member's identity, raft log and applied index from its data directory.
 
 use crate::{file, status};
 use api::pb::etcdserverpb::Metadata;
@@ -15,25 +15,25 @@ use std::time::Duration;
 use store::Member;
 use wal::{Behind, Wal};
 
-/// What helps where the log is not where it is looked for.
-const LOG_ELSEWHERE: &str = "if this member's log lies elsewhere (--wal-dir), say where: --help tells how";
+/// Hint for a WAL that is not in the default location.
+const LOG_ELSEWHERE: &str = "if this member uses --wal-dir, pass that directory too (see --help)";
 
-/// A member's files, read. Its database stays locked for as long as this lives.
+/// The on-disk state of a stopped member. Holds the database lock until dropped.
 pub struct Standing {
     pub dir: PathBuf,
     pub member: u64,
     pub cluster: u64,
     pub state: HardState,
-    /// Of the newest snapshot that the log records: its entries begin behind it.
+    /// Term and index of the newest raft snapshot recorded in the WAL.
     pub snapshot: (u64, u64),
-    /// What the log holds behind the snapshot.
+    /// The WAL's entries after that raft snapshot.
     pub entries: Vec<Entry>,
-    /// Where the log can't be read on, though entries behind that were committed: damage, or a torn write that others have whole.
+    /// The position at which the WAL becomes unreadable, if committed entries follow it. The cause is corruption, or a torn write of entries that other members have.
     pub damage: Option<Behind>,
-    /// The consistent index: what the database holds.
+    /// The consistent index: the last entry applied to the database.
     pub applied: u64,
     pub revision: i64,
-    /// As of the log's end, committed or not.
+    /// The membership after all entries in the WAL, including uncommitted ones.
     pub members: BTreeMap<u64, Member>,
     pub db: Db,
 }
@@ -42,7 +42,7 @@ impl Standing {
     /// Reads the files of a data directory.
     ///
     /// # Errors
-    /// They are in use, damaged, or do not belong together: what helps.
+    /// Fails, with a hint, if the files are in use, corrupted or inconsistent with each other.
     pub fn of(dir: &Path, wal_dir: Option<&Path>, patience: Duration) -> Result<Standing, Exit> {
         let layout = Layout::new(dir, wal_dir);
         file::must_exist(&layout.db)?;
@@ -53,7 +53,7 @@ impl Standing {
         let snapshot = snapshots.into_iter().max_by_key(|snapshot| snapshot.index).unwrap_or_default();
         let (log, torn) = Wal::inspect(&disk, &layout.wal, &snapshot).map_err(failed)?;
         let metadata = Metadata::decode(log.metadata)
-            .map_err(|e| Exit::error(format!("{}: its metadata can't be read: {e}", layout.wal.display())))?;
+            .map_err(|e| Exit::error(format!("{}: failed to decode the WAL metadata: {e}", layout.wal.display())))?;
         let view = db.view();
         let applied = number(&view, b"consistent_index")?;
         let last = log.entries.last().map_or(snapshot.index, |entry| entry.index);
@@ -67,7 +67,7 @@ impl Standing {
             state: log.hard_state,
             snapshot: (snapshot.term, snapshot.index),
             entries: log.entries,
-            // What was applied was committed, too.
+            // Every applied entry was also committed.
             damage: torn
                 .map(|torn| Behind { commit: torn.commit.max(applied), ..torn })
                 .filter(|torn| torn.commit > last),
@@ -80,7 +80,7 @@ impl Standing {
         Ok(standing)
     }
 
-    /// Snapshot ≤ consistent index ≤ end of the log, as at a server's start.
+    /// Checks that raft snapshot index ≤ consistent index ≤ last WAL index, as the server does at startup.
     fn belongs_together(&self, layout: &Layout) -> Result<(), Exit> {
         let (first, last) = (self.snapshot.1, self.last().1);
         if (first..=last).contains(&self.applied) {
@@ -90,35 +90,32 @@ impl Standing {
             && self.applied > last
         {
             return Err(Exit::error(format!(
-                "{} is damaged at offset {offset}: the log ends at index {last} there, and {} was applied up to index {}. Use \
-                 another member's directory, or restore a snapshot",
+                "{} is damaged at offset {offset}: the WAL ends there at index {last}, but {} has applied up to index {}. Use another member's directory, or restore a snapshot",
                 path.display(),
                 layout.db.display(),
                 self.applied
             )));
         }
         Err(Exit::error(format!(
-            "{} was applied up to index {}, while its log has indexes {first} to {last}: they do not belong together, or a \
-             leader's database was on its way. Start this member once, or use another one's directory",
+            "{} has applied up to index {}, but the WAL covers indexes {first} to {last}: the files do not belong together, or the member stopped while installing a snapshot from the leader. Start this member once, or use another member's directory",
             layout.db.display(),
             self.applied
         )))
     }
 
-    /// Term and index of the log's end: of two members' logs, the one where this is higher has what was committed.
+    /// Returns the term and index of the last entry. Of two members, the one with the higher value has the more up-to-date log.
     pub fn last(&self) -> (u64, u64) {
         self.entries.last().map_or(self.snapshot, |entry| (entry.term, entry.index))
     }
 
-    /// Term and index of the last entry that the database holds and that changes anything: new leaders begin with an empty one,
-    /// which those who were stopped before lack.
+    /// Returns the term and index of the last applied non-empty entry. Empty entries are skipped, because each new leader appends one that members stopped earlier do not have.
     pub fn last_change(&self) -> (u64, u64) {
         let mut changes =
             self.entries.iter().rev().filter(|entry| entry.index <= self.applied && !entry.data.is_empty());
         changes.next().map_or(self.snapshot, |entry| (entry.term, entry.index))
     }
 
-    /// The term of the entry at an index, where the log still has it.
+    /// Returns the term of the entry at `index`, if the WAL still has it.
     pub fn term_at(&self, index: u64) -> Option<u64> {
         let at = index.checked_sub(self.entries.first()?.index)?;
         self.entries.get(usize::try_from(at).ok()?).map(|entry| entry.term)
@@ -132,18 +129,18 @@ impl Standing {
         server::v2::find(&RealDisk::shared(), &Layout::new(&self.dir, None), self.snapshot, &self.entries)
     }
 
-    /// Ids of those who vote.
+    /// Returns the IDs of the voting members.
     pub fn voters(&self) -> Vec<u64> {
         self.members.values().filter(|member| !member.is_learner).map(|member| member.id).collect()
     }
 
-    /// Its own name, if it has published one.
+    /// Returns the member's name, or an empty string if it has not published one.
     pub fn name(&self) -> &str {
         self.members.get(&self.member).map_or("", |member| member.name.as_str())
     }
 }
 
-/// A number in the bucket `meta`; 0 where there is none.
+/// Reads a `u64` from the `meta` bucket, or 0 if the key is missing.
 fn number(view: &View, name: &[u8]) -> Result<u64, Exit> {
     let stored = view.get(b"meta", name).map_err(file::failed_in(view.path()))?.unwrap_or_default();
     Ok(stored.get(..8).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes))
@@ -159,20 +156,20 @@ fn members(view: &View) -> Result<BTreeMap<u64, Member>, Exit> {
     Ok(members)
 }
 
-/// A record of the bucket `members`, or a change's context.
+/// Parses a member from a record of the `members` bucket or the context of a conf change.
 ///
 /// # Errors
-/// It is none.
+/// Fails if `json` is not a valid member.
 pub fn member_of(json: &[u8]) -> Result<Member, String> {
-    serde_json::from_slice(json).map_err(|e| format!("a member's record can't be read: {e}"))
+    serde_json::from_slice(json).map_err(|e| format!("failed to decode a member record: {e}"))
 }
 
-/// What an entry that is not applied yet makes of the members.
+/// Applies `entry` to `members` if it is a conf change.
 fn change(members: &mut BTreeMap<u64, Member>, entry: &Entry) -> Result<(), Exit> {
     if entry.kind != EntryKind::ConfChange {
         return Ok(());
     }
-    let bad = |why: String| Exit::error(format!("log entry {} holds a bad conf change: {why}", entry.index));
+    let bad = |why: String| Exit::error(format!("WAL entry {} has an invalid conf change: {why}", entry.index));
     let change = ConfChange::decode(entry.data.clone()).map_err(|e| bad(e.to_string()))?;
     if change.kind == ConfChangeKind::RemoveNode {
         members.remove(&change.node_id);

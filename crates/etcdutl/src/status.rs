@@ -1,4 +1,4 @@
-//! `snapshot status`: what a database file holds, and a hash of all of it.
+//! The `snapshot status` command, which verifies a database file and prints its hash, revision, key count and size.
 
 use crate::checksum::{self, Checksum};
 use crate::pages::{self, Raw};
@@ -14,25 +14,25 @@ use std::ops::Bound;
 use std::path::Path;
 use std::time::Duration;
 
-/// The bucket of revisions.
+/// Name of the bucket that maps revisions to key-value pairs.
 pub const KEY_BUCKET: &[u8] = b"key";
 
-/// What `snapshot status` prints.
+/// The output of `snapshot status`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Status {
     /// CRC-32C over all buckets: names, keys, values.
     pub hash: u32,
     /// The newest revision.
     pub revision: i64,
-    /// Live keys.
+    /// Number of live keys.
     pub total_key: usize,
-    /// Bytes in use, free pages included.
+    /// Size of the database in bytes, including free pages.
     pub total_size: u64,
     /// The storage version; empty in files of releases before 3.6.
     pub version: String,
 }
 
-/// `snapshot status FILE`.
+/// Runs `snapshot status FILE`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     if call.args().len() != 1 {
         return Err(Exit::arguments("snapshot status requires exactly one argument"));
@@ -77,7 +77,7 @@ fn verify_checksum(path: &Path) -> Result<(), Exit> {
     Err(Exit::error(format!("snapshot file integrity check failed. {shown} is damaged, use another backup: {problem}")))
 }
 
-/// Everything wrong with a file's pages is told at once.
+/// Runs bbolt's consistency check and reports all errors together.
 fn sound(path: &Path) -> Result<(), Exit> {
     let raw = Raw::locked(path, Duration::ZERO)?;
     let faults = pages::check(&raw, None, bbolt::hex).map_err(Exit::error)?;
@@ -88,10 +88,10 @@ fn sound(path: &Path) -> Result<(), Exit> {
     Err(Exit::error(format!("snapshot file integrity check failed. {count} errors found.\n{faults}")))
 }
 
-/// Reads a database file.
+/// Computes the status of a database.
 ///
 /// # Errors
-/// A page, a revision or a value that can't be read.
+/// Fails if a page, revision or value cannot be decoded.
 pub fn read(db: &Db) -> Result<Status, Exit> {
     db.check().map_err(|e| Exit::error(format!("snapshot file integrity check failed. 1 errors found.\n{e}")))?;
     let view = db.view();
@@ -110,7 +110,7 @@ pub fn read(db: &Db) -> Result<Status, Exit> {
     Ok(Status { hash, revision, total_key, total_size: view.size(), version })
 }
 
-/// Newest revision, and how many keys are alive.
+/// Returns the newest revision and the number of live keys.
 fn keys(view: &View) -> Result<(i64, usize), Exit> {
     let mut alive: HashSet<Bytes> = HashSet::new();
     let mut revision = 0;
@@ -120,34 +120,34 @@ fn keys(view: &View) -> Result<(i64, usize), Exit> {
         if record.tombstone {
             alive.remove(&record.key);
         } else {
-            // The record's bytes lie in a page: a copy lets the page go.
+            // Copy the key, because the record's bytes would keep their whole page in memory.
             alive.insert(Bytes::copy_from_slice(&record.key));
         }
     }
     Ok((revision, alive.len()))
 }
 
-/// One record of the bucket `key`.
+/// A record of the `key` bucket.
 #[derive(Clone, Debug)]
 pub struct Record {
     pub main: i64,
     pub sub: i64,
     pub tombstone: bool,
     pub key: Bytes,
-    /// The key of the record, and its value, as they are stored.
+    /// The record's raw key and value.
     pub stored: (Bytes, Bytes),
 }
 
-/// All records, in the order of revisions.
+/// Iterates over the records of the `key` bucket in revision order.
 ///
 /// # Errors
-/// A page that can't be read; each record may fail too.
+/// Fails if a page cannot be read. Each item fails if its record is invalid.
 pub fn records(view: &View) -> Result<impl Iterator<Item = Result<Record, Exit>>, Exit> {
     let range = view.range(KEY_BUCKET, Bound::Unbounded, Bound::Unbounded).map_err(file::failed_in(view.path()))?;
     Ok(range.map(|pair| record(pair.map_err(file::failed_in(view.path()))?)))
 }
 
-/// `main u64 BE | '_' | sub u64 BE`, and `t` behind a tombstone's; the value is a `KeyValue`.
+/// Decodes a record. The key is `main u64 BE | '_' | sub u64 BE`, followed by `t` for a tombstone. The value is a `KeyValue`.
 fn record((stored, value): (Bytes, Bytes)) -> Result<Record, Exit> {
     let number = |at: usize| stored.get(at..at + 8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes);
     let tombstone = match (stored.len(), stored.get(17)) {
@@ -156,7 +156,7 @@ fn record((stored, value): (Bytes, Bytes)) -> Result<Record, Exit> {
         _ => None,
     };
     let (Some(main), Some(sub), Some(tombstone), Some(b'_')) = (number(0), number(9), tombstone, stored.get(8)) else {
-        let text = format!("bucket \"key\" holds {stored:?}, which is no revision; use another snapshot");
+        let text = format!("bucket \"key\" contains the invalid revision {stored:?}; use another snapshot");
         return Err(Exit::error(text));
     };
     let kv = KeyValue::decode(value.clone()).map_err(|e| {

@@ -1,4 +1,4 @@
-//! Tables in light box drawing: headers centred, cells to the right, one blank around them.
+//! Draws tables with box-drawing characters, centered headers, right-aligned cells and one space of padding.
 
 /// Draws a table. Rows shorter than the headers are filled with empty cells.
 pub fn draw(headers: &[&str], rows: &[Vec<String>]) -> String {

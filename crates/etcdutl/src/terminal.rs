@@ -1,19 +1,19 @@
-//! The modes of the terminal, which `stty` sets as for Go's tool.
+//! Sets terminal modes by running `stty`, as Go's etcdctl does.
 
 use std::io::{self, IsTerminal as _};
 use std::process::{Command, Stdio};
 
-/// Other modes, until this is dropped.
+/// Guard that restores the previous terminal modes when dropped.
 pub struct Modes {
-    /// As `stty -g` tells them.
+    /// The previous modes, as printed by `stty -g`.
     before: String,
 }
 
 impl Modes {
-    /// Sets these; `None` where standard input is no terminal.
+    /// Applies `modes`. Returns `None` if standard input is not a terminal.
     ///
     /// # Errors
-    /// There is no `stty`, or it refuses.
+    /// Fails if `stty` is missing or fails.
     pub fn set(modes: &[&str]) -> io::Result<Option<Modes>> {
         if !io::stdin().is_terminal() {
             return Ok(None);
@@ -26,7 +26,7 @@ impl Modes {
 
 impl Drop for Modes {
     fn drop(&mut self) {
-        // It ran a moment ago.
+        // Ignore errors. They are unlikely, because `stty` ran when the guard was created.
         drop(stty(&[&self.before]));
     }
 }

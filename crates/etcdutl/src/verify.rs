@@ -1,4 +1,4 @@
-//! `ETCD_VERIFY`: what a command made or changed is checked before it says that it is done.
+//! Support for `ETCD_VERIFY`, which makes commands verify a data directory before they report success.
 
 use cobra::Exit;
 use disk::RealDisk;
@@ -6,15 +6,15 @@ use server::Layout;
 use server::member::Verify;
 use std::path::Path;
 
-/// What the environment asks for.
+/// Returns the verifications that `ETCD_VERIFY` enables.
 fn asked() -> Verify {
     std::env::var(Verify::VARIABLE).ok().and_then(|value| Verify::parse(&value)).unwrap_or_default()
 }
 
-/// Checks a data directory, if it is asked for. No handle of its page store may be open.
+/// Verifies a data directory if `ETCD_VERIFY` enables it. The database must not be open.
 ///
 /// # Errors
-/// The first thing that is wrong with it.
+/// Returns the first problem found.
 pub fn directory(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), Exit> {
     let layout = Layout::new(data_dir, wal_dir);
     asked().directory(&RealDisk::shared(), &layout, store::Options::default()).map_err(Exit::error)

@@ -1,4 +1,4 @@
-//! What a term does to the process.
+//! Execution of failpoint actions.
 
 use crate::duration;
 use crate::names::{Kind, Point};
@@ -9,10 +9,10 @@ use std::time::Duration;
 
 /// The exit code of a Go program that panicked.
 const PANIC_CODE: i32 = 2;
-/// gdb needs about this long to stop the process; gofail waits as long.
+/// Time allowed for gdb to attach to the process, as in gofail.
 const DEBUGGER_PAUSE: Duration = Duration::from_secs(3);
 
-/// Does it; answers the value of a `return`.
+/// Performs a failpoint action. Returns the value of a `return` action.
 pub fn perform(registry: &Registry, point: &Point, action: Action) -> Option<Value> {
     match action.verb {
         Verb::Off => {}
@@ -25,12 +25,12 @@ pub fn perform(registry: &Registry, point: &Point, action: Action) -> Option<Val
     None
 }
 
-/// One line on standard output, where gofail writes. Nobody has to read it.
+/// Prints a line to stdout, as gofail does, ignoring write errors.
 pub fn say(line: std::fmt::Arguments<'_>) {
     let _closed = writeln!(std::io::stdout(), "{line}");
 }
 
-/// A `return` of another type than the code at the name takes.
+/// Reports that a `return` value has a different type than the failpoint expects.
 pub fn say_bad_type(name: &str, value: &Value, expected: Kind) {
     let found = match value {
         Value::Unit => "struct {}",
@@ -65,8 +65,7 @@ fn sleep(point: &Point, value: &Value) {
     }
 }
 
-/// Ends the process as a Go panic does to whoever watches it: a line on standard error and code 2. One thread's unwinding
-/// would leave the others serving; nothing is flushed to the member's files, as in a crash.
+/// Exits like a Go panic, with a message on stderr and exit code 2. A Rust panic would unwind only one thread and leave the others serving. As in a crash, no files are flushed.
 fn panic(registry: &Registry, point: &Point, value: &Value) -> ! {
     let _answered = registry.quiet();
     let line = match value {
@@ -84,7 +83,7 @@ fn debug() {
     match gdb {
         Ok(mut gdb) => {
             std::thread::sleep(DEBUGGER_PAUSE);
-            // So that gdb, once left, does not stay behind as a zombie.
+            // Reap gdb when it exits, so that it does not remain a zombie.
             drop(std::thread::Builder::new().name("gdb".into()).spawn(move || gdb.wait()));
         }
         Err(e) => say(format_args!("failpoint: cannot start gdb: {e}")),

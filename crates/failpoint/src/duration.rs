@@ -1,8 +1,8 @@
-//! Durations as Go spells them: `1h15m30.5s`, `300ms`, `0`.
+//! Parsing of Go duration strings such as `1h15m30.5s`, `300ms` and `0`.
 
 use std::time::Duration;
 
-/// Parses what Go's `time.ParseDuration` takes; a negative duration is no wait at all.
+/// Parses a duration like Go's `time.ParseDuration`. A negative duration becomes zero.
 pub fn parse(text: &str) -> Option<Duration> {
     let (negative, mut rest) = match text.as_bytes().first()? {
         b'-' => (true, &text[1..]),
@@ -22,7 +22,7 @@ pub fn parse(text: &str) -> Option<Duration> {
         nanos += amount(&rest[..number])? * unit_nanos(&rest[number..unit])?;
         rest = &rest[unit..];
     }
-    // Go counts nanoseconds in 63 bits.
+    // A Go duration must fit in an `i64` of nanoseconds.
     let inside = nanos < i64::MAX as f64;
     inside.then(|| if negative { Duration::ZERO } else { Duration::from_nanos(nanos as u64) })
 }

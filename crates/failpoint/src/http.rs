@@ -1,35 +1,34 @@
-//! gofail's control server: HTTP/1.1, one request a connection, one connection at a time.
+//! gofail's HTTP control API. Serves one HTTP/1.1 request per connection, one connection at a time.
 //!
 //! ```text
-//! GET /            name=term lines of all names, in order      PUT /name        body = term             → 204
-//! GET /name        its term                                    PUT /failpoints  body = name=term;…      → 204
-//! GET /name/count  how often a term of it was taken            DELETE /name                             → 204
+//! GET /            sorted name=term lines      PUT /name        body = term         → 204
+//! GET /name        the failpoint's term        PUT /failpoints  body = name=term;…  → 204
+//! GET /name/count  its execution count         DELETE /name                         → 204
 //! ```
 //!
-//! Answers to what can't be done have gofail's codes and texts. An answer is with the kernel before a failpoint may end
-//! the process (see [`Registry::quiet`]); the whole request was read by then, so that closing the socket drops nothing.
+//! Errors use gofail's status codes and messages. A response is written to the socket before any failpoint may terminate the process (see [`Registry::block_panics`]). The request has been fully read by then, so closing the socket does not discard the response.
 
 use crate::registry::{Refusal, Registry, split_settings};
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-/// Request line and headers; beyond it 431.
+/// Maximum size of the request line and headers in bytes. Larger requests get status 431.
 const HEAD_BYTES_MAX: usize = 16 << 10;
-/// A term, or all names with theirs; beyond it 413.
+/// Maximum size of a request body in bytes. Larger requests get status 413.
 const BODY_BYTES_MAX: usize = 64 << 10;
-/// Reads from a client after its request was refused, 4 KiB each.
+/// Maximum number of 4 KiB reads used to drain a rejected request.
 const DRAINS_MAX: usize = 64;
-/// A client has this long for its request, so that a silent one does not keep others out for good.
+/// Time limit for a request, so that an idle client cannot block the single-threaded server.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// After a failed accept (no descriptors left) this long, rather than spinning.
+/// Delay after a failed `accept`, to avoid spinning when out of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Serves until the process ends.
+/// Serves control requests until the process exits.
 pub fn serve(listener: &TcpListener, registry: &Registry) {
     for connection in listener.incoming() {
         match connection {
-            // What is wrong with one connection is its client's affair.
+            // An error affects only this connection, so ignore it.
             Ok(stream) => drop(converse(&stream, registry)),
             Err(_) => std::thread::sleep(ACCEPT_PAUSE),
         }
@@ -74,7 +73,7 @@ impl Response {
         Response { code: 200, body }
     }
 
-    /// As Go's `http.Error`.
+    /// Builds an error response like Go's `http.Error`.
     fn error(code: u16, text: impl std::fmt::Display) -> Response {
         Response { code, body: format!("{text}\n") }
     }
@@ -95,7 +94,7 @@ impl Response {
         let headers = match code {
             204 => String::new(),
             200 => format!("{kind}Content-Length: {}\r\n", body.len()),
-            // gofail means to name three, and names the last.
+            // gofail intends to list three methods in `Allow` but overwrites the header, leaving only the last.
             405 => format!("Allow: PUT\r\n{kind}X-Content-Type-Options: nosniff\r\nContent-Length: {}\r\n", body.len()),
             _ => format!("{kind}X-Content-Type-Options: nosniff\r\nContent-Length: {}\r\n", body.len()),
         };
@@ -147,12 +146,12 @@ fn get(registry: &Registry, key: &str) -> Response {
     }
     match registry.status(key) {
         Ok((term, _)) => Response::ok(format!("{term}\n")),
-        // gofail goes on after its error and writes the empty term, too.
+        // gofail also writes the empty term after the error, hence the second newline.
         Err(e) => Response { code: 404, body: format!("failed to GET: {e}\n\n") },
     }
 }
 
-/// Why there is no request.
+/// An error from reading an HTTP request.
 #[derive(Debug)]
 enum Unreadable {
     Io(io::Error),
@@ -203,7 +202,7 @@ fn read_request(reader: &mut Reader<'_>) -> Result<Request, Unreadable> {
     Ok(Request { method: method.to_owned(), target: target.to_owned(), body })
 }
 
-/// How the body is framed, and whether the client waits to be told to send it.
+/// Reads the headers. Returns the body framing and whether the client sent `Expect: 100-continue`.
 fn read_headers(reader: &mut Reader<'_>, mut left: usize) -> Result<(Framing, bool), Unreadable> {
     let (mut framing, mut expects) = (Framing::Length(0), false);
     loop {
@@ -237,7 +236,7 @@ fn read_chunks(reader: &mut Reader<'_>) -> Result<Vec<u8>, Unreadable> {
             return Err(too_large(413));
         }
         if n == 0 {
-            // Trailers say nothing to us.
+            // Skip the trailers.
             while !reader.line(&mut left)?.is_empty() {}
             return Ok(body);
         }
@@ -248,11 +247,11 @@ fn read_chunks(reader: &mut Reader<'_>) -> Result<Vec<u8>, Unreadable> {
     }
 }
 
-/// Reads from a client that has until a certain time.
+/// A buffered socket reader with a deadline.
 struct Reader<'a> {
     stream: &'a TcpStream,
     until: Instant,
-    /// Read and not yet taken.
+    /// Bytes that were read but not yet consumed.
     bytes: Vec<u8>,
 }
 
@@ -273,7 +272,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A line without its end; `left` bytes may still be spent on lines.
+    /// Reads a line without its terminator and deducts its length from the `remaining` byte budget.
     fn line(&mut self, left: &mut usize) -> Result<String, Unreadable> {
         let end = loop {
             let end = self.bytes.iter().position(|b| *b == b'\n');
@@ -292,7 +291,7 @@ impl Reader<'_> {
         String::from_utf8(line.to_vec()).map_err(|_| bad_request())
     }
 
-    /// Reads on for a while: closing a socket with bytes unread would throw the answer away.
+    /// Discards a bounded amount of input, because closing a socket with unread data resets the connection and loses the response.
     fn drain(&mut self) -> io::Result<()> {
         self.stream.shutdown(Shutdown::Write)?;
         for _ in 0..DRAINS_MAX {
@@ -324,7 +323,7 @@ mod tests {
     ];
 
     fn server() -> (SocketAddr, Arc<Registry>) {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("the loopback interface has a port");
+        let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
         let address = listener.local_addr().expect("a bound socket has an address");
         let registry = Arc::new(Registry::new(&POINTS, 1));
         let served = registry.clone();
@@ -332,23 +331,23 @@ mod tests {
         (address, registry)
     }
 
-    /// Sends bytes; answers all that comes back.
+    /// Sends a raw request and returns the entire response.
     fn raw(address: SocketAddr, request: &str) -> String {
-        let mut stream = TcpStream::connect(address).expect("the server listens");
-        stream.write_all(request.as_bytes()).expect("the server reads");
+        let mut stream = TcpStream::connect(address).expect("failed to connect");
+        stream.write_all(request.as_bytes()).expect("failed to send the request");
         let mut text = String::new();
-        stream.read_to_string(&mut text).expect("the server answers in text and closes");
+        stream.read_to_string(&mut text).expect("failed to read the response");
         text
     }
 
-    /// Code and body.
+    /// Sends a request and returns the status code and body.
     fn ask(address: SocketAddr, method: &str, path: &str, body: &str) -> (u16, String) {
         let length = body.len();
         let text =
             raw(address, &format!("{method} {path} HTTP/1.1\r\nHost: h\r\nContent-Length: {length}\r\n\r\n{body}"));
-        let (head, body) = text.split_once("\r\n\r\n").expect("a head ends with an empty line");
+        let (head, body) = text.split_once("\r\n\r\n").expect("response has no header terminator");
         let code = head.strip_prefix("HTTP/1.1 ").and_then(|h| h.get(..3)).and_then(|c| c.parse().ok());
-        (code.expect("a status line"), body.to_owned())
+        (code.expect("invalid status line"), body.to_owned())
     }
 
     #[test]
@@ -454,9 +453,9 @@ mod tests {
     #[test]
     fn a_client_that_leaves_early_does_no_harm() {
         let (at, _) = server();
-        let mut stream = TcpStream::connect(at).expect("the server listens");
-        stream.write_all(b"PUT /one HTTP/1.1\r\nContent-Length: 9\r\n\r\noff").expect("the server reads");
-        stream.shutdown(Shutdown::Both).expect("a connection can be ended");
+        let mut stream = TcpStream::connect(at).expect("failed to connect");
+        stream.write_all(b"PUT /one HTTP/1.1\r\nContent-Length: 9\r\n\r\noff").expect("failed to send the request");
+        stream.shutdown(Shutdown::Both).expect("failed to shut down the socket");
         assert_eq!(ask(at, "GET", "/one", "").0, 404);
     }
 }

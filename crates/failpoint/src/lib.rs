@@ -1,16 +1,14 @@
-//! Failpoints: named places in the code where a test makes the member stop, wait or fail.
+//! Failpoints: named locations in the code where a test can make the member crash, sleep or fail.
 //!
-//! This is etcd's `gofail` (v0.2.0) from outside: the same terms, variables, HTTP requests, answers and names, so that
-//! etcd's own robustness tests can drive this server. All of it exists only with the cargo feature `failpoints`;
-//! without it [`point!`] expands to nothing.
+//! The external interface matches etcd's `gofail` v0.2.0 (term syntax, environment variables, HTTP API and names), so that etcd's own robustness tests can drive this server. It requires the cargo feature `failpoints`. Without it, [`point!`] expands to nothing.
 //!
 //! ```text
-//! GOFAIL_FAILPOINTS ─┐                    ┌── point!("raftBeforeSave")      in the code of the member
+//! GOFAIL_FAILPOINTS ─┐                    ┌── point!("raftBeforeSave")      in the server code
 //! GOFAIL_HTTP ─ http ┴─► Registry ◄─ hit ─┴── point!("defragdbFail", |v| …)
-//!                          └ one slot a name: text, hit count, Terms (a chain; each evaluation picks one term)
+//!                          └ one slot per failpoint: text, hit count, Terms (each hit picks one term of the chain)
 //! ```
 //!
-//! `docs/failpoints.md` lists the names, their places and the differences from gofail.
+//! `docs/failpoints.md` lists the failpoints, their locations and the differences from gofail.
 
 #[cfg(any(test, feature = "failpoints"))]
 mod act;
@@ -37,8 +35,7 @@ pub use term::Value;
 #[cfg(feature = "mutants")]
 pub mod mutant;
 
-/// Whether the mistake of this name is switched on: `false` unless the crate that uses it has its feature `mutants` on, which
-/// must turn on this crate's.
+/// Evaluates to whether the named mutant (a deliberately injected bug) is enabled. Always `false` unless the calling crate enables its `mutants` feature, which must enable the same feature of this crate.
 #[macro_export]
 macro_rules! mutant {
     ($name:literal) => {{
@@ -50,10 +47,9 @@ macro_rules! mutant {
     }};
 }
 
-/// Marks a place. `point!("name")` may stop, delay or end the process there; `point!("name", |v| expression)` runs the
-/// expression, which may `return`, when a term returns a value of the name's kind.
+/// Declares a failpoint. `point!("name")` may pause or terminate the process. `point!("name", |v| expression)` also runs the expression, which may `return`, when a `return` term yields a value of the failpoint's type.
 ///
-/// Expands to nothing unless the crate that uses it has its feature `failpoints` on, which must turn on this crate's.
+/// Expands to nothing unless the calling crate enables its `failpoints` feature, which must enable the same feature of this crate.
 #[macro_export]
 macro_rules! point {
     ($name:literal) => {

@@ -1,105 +1,102 @@
-//! Mistakes that can be switched on, to see that the simulator would notice them.
+//! Mutants: deliberate bugs that can be enabled to verify that the simulator detects them.
 //!
-//! A check that never fired proves little. Each mutant is a mistake that somebody made once, in etcd or here, at the place
-//! where it would be made: `if mutant!("name") { … }`. One at a time is on, in this thread; without the cargo feature
-//! `mutants` the macro is `false`, and nothing is left of it.
+//! Each mutant reproduces a past bug from Go etcd or oxetcd, written as `if mutant!("name") { … }` where the bug would occur. At most one is enabled per thread. Without the cargo feature `mutants`, the macro is `false` and the code is compiled out.
 
 use std::cell::Cell;
 
-/// All mutants, and what is wrong with each.
+/// The name and description of each mutant that the simulator must detect.
 pub const MUTANTS: &[(&str, &str)] = &[
-    ("voteBeforeSync", "a vote leaves before it is durable"),
+    ("voteBeforeSync", "a vote is sent before it is durable"),
     ("ackBeforeSync", "entries are acknowledged before they are durable"),
-    ("voteTwice", "a member votes for everybody who asks"),
-    ("voteForShorterLog", "a candidate need not have what the voter has"),
+    ("voteTwice", "a member votes for several candidates in one term"),
+    ("voteForShorterLog", "a member votes for a candidate with a less up-to-date log"),
     ("commitOlderTerms", "a leader commits entries of older terms by counting (Raft paper, figure 8)"),
-    ("quorumOneShort", "a majority lacks one"),
-    ("readWithoutQuorum", "a leader confirms reads by itself"),
+    ("quorumOneShort", "the quorum size is one too small"),
+    ("readWithoutQuorum", "a leader confirms reads without a quorum"),
     ("readBeforeFirstCommit", "a leader confirms reads before it has committed anything in its term"),
-    ("applyBeforeDurable", "entries are applied that the own log may lose"),
-    ("logSyncSkipped", "the log is not synced"),
-    ("syncBeforeSnapshotSkipped", "a .snap does not wait for the log it rests on"),
-    ("readAtOnce", "a linearizable read does not ask the leader"),
+    ("applyBeforeDurable", "entries are applied before they are durable in the local WAL"),
+    ("logSyncSkipped", "the WAL is not synced"),
+    ("syncBeforeSnapshotSkipped", "a .snap file is written before the WAL that it depends on is synced"),
+    ("readAtOnce", "a linearizable read skips ReadIndex"),
     ("readsReleasedEarly", "a confirmed read does not wait until its index is applied"),
-    ("revokeGuardForgotten", "a deposed leader has leases revoked"),
+    ("revokeGuardForgotten", "a deposed leader revokes leases"),
     ("renewalUnconfirmed", "a deposed leader renews leases"),
-    ("olderSnapshotRecorded", "a snapshot is recorded behind a newer one of the leader's"),
-    ("databaseWaitsForCheckpoint", "a received database and a checkpoint wait for one another"),
-    ("databaseNotWaitedFor", "what comes behind a leader's database is applied to the one that it replaces"),
-    ("commitNotRaised", "what the page store holds does not count as committed"),
-    ("proposalDoubled", "a proposal goes into the log twice"),
+    ("olderSnapshotRecorded", "a local raft snapshot is recorded after a newer one from the leader"),
+    ("databaseWaitsForCheckpoint", "installing a database snapshot deadlocks with a backend flush"),
+    ("databaseNotWaitedFor", "entries that follow a database snapshot are applied to the old database"),
+    ("commitNotRaised", "the commit index is not raised to cover the entries already in the backend"),
+    ("proposalDoubled", "a proposal is appended to the raft log twice"),
     ("prevValueStale", "an event has the wrong previous value"),
-    ("gapForgotten", "a hub that missed changes does not read them again"),
+    ("gapForgotten", "a watch hub does not replay the changes that it missed"),
     ("eventsDoubled", "watchers of a hub that missed changes get the last revision twice"),
-    ("leaseExpiresAtElection", "a new leader gives leases no time"),
-    ("compactedServed", "what a compaction removed is read as if it had never been"),
-    ("leaseNotDetached", "deleted keys stay with their leases"),
-    ("permissionForgotten", "previous values of deletions are shown to who may write, but not read"),
-    ("permissionOfNestedTxnSkipped", "transactions inside transactions are not looked at for permissions"),
-    ("authRevisionIgnored", "what was signed before users and roles changed is good"),
-    ("watchPermissionForgotten", "everybody may watch"),
-    ("rootCheckForgotten", "what is root's is everybody's"),
-    ("forwardedKeysUnchecked", "a lease's keys are shown as the leader knows them, to who may read those known here"),
-    ("downgradeJudgedAtOnce", "whether a downgrade is possible is not asked of the leader"),
+    ("leaseExpiresAtElection", "a new leader expires leases without extending their TTLs"),
+    ("compactedServed", "a read at a compacted revision returns incomplete data instead of an error"),
+    ("leaseNotDetached", "deleted keys stay attached to their leases"),
+    ("permissionForgotten", "a delete returns previous values to a user without read permission"),
+    ("permissionOfNestedTxnSkipped", "permissions are not checked in nested transactions"),
+    ("authRevisionIgnored", "a token issued at an older auth revision is accepted"),
+    ("watchPermissionForgotten", "watches skip the permission check"),
+    ("rootCheckForgotten", "any user may perform operations that require the root role"),
+    ("forwardedKeysUnchecked", "lease keys returned by the leader are authorized only against the locally known keys"),
+    ("downgradeJudgedAtOnce", "a downgrade is validated without consulting the leader"),
     (
         "countedWhenSent",
-        "entries count as durable where they were sent to: clients are answered before a quorum has them",
+        "entries count as replicated once sent, so writes are acknowledged before a quorum has them",
     ),
-    ("readContextReused", "an answer to an older read confirms newer ones"),
-    ("progressEarly", "a watcher that reads history is told of progress before its events"),
-    ("tombstoneDropped", "a deletion at the revision of a compaction is removed by it"),
-    ("cutSyncSkipped", "the head of a new segment is not synced"),
-    ("cutNameSyncSkipped", "the name of a new segment is not synced"),
+    ("readContextReused", "the response to an older ReadIndex request confirms newer reads"),
+    ("progressEarly", "an unsynced watcher gets a progress notification before its events"),
+    ("tombstoneDropped", "compaction removes a tombstone at the compaction revision"),
+    ("cutSyncSkipped", "the header of a new WAL segment is not synced"),
+    ("cutNameSyncSkipped", "the directory is not synced after creating a WAL segment"),
     ("snapSyncSkipped", "a .snap file is not synced"),
-    ("snapNameSyncSkipped", "a .snap file's name is not synced"),
-    ("pagesSyncSkipped", "pages are not synced before the meta page that leads to them"),
+    ("snapNameSyncSkipped", "the directory is not synced after creating a .snap file"),
+    ("pagesSyncSkipped", "data pages are not synced before the meta page that references them"),
     ("metaSyncSkipped", "a meta page is not synced"),
-    ("defragmentNameSyncSkipped", "the name of a defragmented database is not synced"),
-    ("imageSyncSkipped", "a leader's database is not synced when it is received"),
-    ("newLogSyncSkipped", "the head of a new log is not synced"),
-    ("newLogNameSyncSkipped", "the name of a new log's first segment is not synced"),
-    ("snapshotRecordSyncSkipped", "the log's record of a snapshot is not synced"),
-    ("purgeSyncSkipped", "that the oldest segments are removed is not synced one by one"),
-    ("openedLogSyncSkipped", "what a killed process wrote to the log is not synced by the next one"),
-    ("tailRewriteSkipped", "what a failed sync left of the log is synced at the next start, but not written again"),
-    ("openedLogNamesSyncSkipped", "the names of segments that a killed process left are not synced"),
-    ("newPagesSyncSkipped", "a new page store's tree is not synced before the meta pages"),
-    ("openedPagesSyncSkipped", "what a killed process wrote to the page store is not synced by the next one"),
-    ("pagesTakenFromViews", "pages are used again while a view still reads them"),
-    ("fullSegmentSyncSkipped", "a full segment is not synced before the next one begins"),
-    ("outboxUnbounded", "events wait for a slow client without a limit"),
-    ("silenceCountsAsSame", "a member that tells no hash is taken to hold the same"),
-    ("strayMessageTaken", "a member takes a message that is for another"),
-    ("readAtRestWithPeers", "an idle leader answers reads by itself, as if it were the only member"),
-    ("soleVoterIsAnother", "a removed leader answers reads by itself because a single voter remains"),
-    ("openedPagesNameSyncSkipped", "the name of a page store that a killed process left is not synced"),
+    ("defragmentNameSyncSkipped", "the directory is not synced after renaming a defragmented database"),
+    ("imageSyncSkipped", "a received database snapshot is not synced"),
+    ("newLogSyncSkipped", "the header of a new WAL is not synced"),
+    ("newLogNameSyncSkipped", "the directory is not synced after creating the first WAL segment"),
+    ("snapshotRecordSyncSkipped", "the WAL's snapshot record is not synced"),
+    ("purgeSyncSkipped", "the directory is not synced after each purged WAL segment"),
+    ("openedLogSyncSkipped", "WAL data written before a crash is not synced on restart"),
+    ("tailRewriteSkipped", "the WAL tail left by a failed sync is synced on restart without being rewritten"),
+    ("openedLogNamesSyncSkipped", "the WAL directory is not synced on restart after a crash"),
+    ("newPagesSyncSkipped", "a new backend's tree is not synced before its meta pages"),
+    ("openedPagesSyncSkipped", "backend data written before a crash is not synced on restart"),
+    ("pagesTakenFromViews", "pages are reused while a read view still references them"),
+    ("fullSegmentSyncSkipped", "a full WAL segment is not synced before the next one is created"),
+    ("outboxUnbounded", "watch events for a slow client are queued without limit"),
+    ("silenceCountsAsSame", "a member that returns no hash is assumed to have matching data"),
+    ("strayMessageTaken", "a member accepts a message addressed to another member"),
+    ("readAtRestWithPeers", "an idle leader serves linearizable reads without a quorum, as if it were the only member"),
+    ("soleVoterIsAnother", "a removed leader serves linearizable reads locally because a single voter remains"),
+    ("openedPagesNameSyncSkipped", "the backend's directory is not synced on restart after a crash"),
 ];
 
-/// Those that only threads in an unlucky order show: for the checker of interleavings, not for the simulator, where one thing
-/// happens after another.
+/// Mutants that fail only under certain thread interleavings. The interleaving checker covers them, because the simulator is single-threaded.
 pub const INTERLEAVED: &[(&str, &str)] = &[
-    ("viewCountedLate", "a view reads which pages it has, and is counted a moment later"),
-    ("publishedBeforeDurable", "reads go to a checkpoint's pages before they are written"),
+    ("viewCountedLate", "a read view captures its pages before it is registered as a reader"),
+    ("publishedBeforeDurable", "the pages of a backend flush become visible to reads before they are written"),
 ];
 
 thread_local! {
     static ON: Cell<Option<&'static str>> = const { Cell::new(None) };
 }
 
-/// Switches one mutant on in this thread, and all others off.
+/// Enables the named mutant on this thread and disables all others.
 ///
 /// # Errors
-/// There is none of this name.
+/// Fails if no mutant has this name.
 pub fn switch_to(name: Option<&str>) -> Result<(), String> {
     let found = name.map(|name| {
         let known = MUTANTS.iter().chain(INTERLEAVED).find(|(known, _)| *known == name);
-        known.map(|(known, _)| *known).ok_or(format!("there is no mutant {name}"))
+        known.map(|(known, _)| *known).ok_or(format!("unknown mutant {name}"))
     });
     ON.set(found.transpose()?);
     Ok(())
 }
 
-/// Whether the mutant is on.
+/// Returns whether the named mutant is enabled on this thread.
 pub fn is_on(name: &str) -> bool {
     ON.get() == Some(name)
 }

@@ -1,24 +1,24 @@
-//! The names that this build's code reaches, each with the Go package whose name it is.
+//! The table of failpoints, each with the Go package that defines its counterpart.
 //!
-//! A test holds the table and the `point!`s in the sources to each other.
+//! A test checks that the table matches the `point!` calls in the source.
 
-/// What a `return` at the name must carry.
+/// The type of value that a failpoint's `return` action must carry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Nothing: `return`.
+    /// No value: a bare `return`.
     Unit,
-    /// `return("text")`: an error's text.
+    /// An error message: `return("text")`.
     Text,
 }
 
-/// A failpoint's name.
+/// The definition of a failpoint.
 #[derive(Clone, Copy, Debug)]
 pub struct Point {
     /// Path of the Go package, which was part of the name before gofail 0.1.0.
     pub package: &'static str,
-    /// As gofail lists it.
+    /// The failpoint's name, as gofail lists it.
     pub name: &'static str,
-    /// What its place can take.
+    /// The type of `return` value that the failpoint accepts.
     pub kind: Kind,
 }
 
@@ -43,7 +43,7 @@ const fn text(package: &'static str, name: &'static str) -> Point {
     Point { package, name, kind: Kind::Text }
 }
 
-/// All of them.
+/// All failpoints in this build.
 pub static POINTS: [Point; 53] = [
     unit(SERVER, "raftBeforeLeaderSend"),
     unit(SERVER, "raftBeforeFollowerSend"),
@@ -127,14 +127,14 @@ mod tests {
             used_in(&crates.join(krate).join("src"), &mut used);
         }
         let known: BTreeSet<String> = POINTS.iter().map(|p| p.name.to_owned()).collect();
-        assert_eq!(known.len(), POINTS.len(), "a name stands twice");
+        assert_eq!(known.len(), POINTS.len(), "duplicate failpoint name");
         assert_eq!(used, known);
     }
 
     #[test]
     fn the_document_names_every_one() {
         let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/failpoints.md");
-        let document = std::fs::read_to_string(path).expect("docs/failpoints.md is there");
+        let document = std::fs::read_to_string(path).expect("failed to read docs/failpoints.md");
         let missing: Vec<_> = POINTS.iter().filter(|p| !document.contains(&format!("`{}`", p.name))).collect();
         assert!(missing.is_empty(), "{missing:?}");
     }

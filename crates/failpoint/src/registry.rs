@@ -1,7 +1,6 @@
-//! The names and what each is set to.
+//! The registry of failpoints and their configured terms.
 //!
-//! Locks, in order: `quiet` (a request is being answered; a panic waits for it) → a slot → the slot's terms → `dice`.
-//! As in gofail the terms stay locked while their action runs: others that hit the same name wait out a sleep.
+//! Lock order: `panic_lock` (held while an HTTP request is handled), a slot, the slot's terms, `rng`. As in gofail, the terms stay locked while their action runs, so other threads that hit a sleeping failpoint wait too.
 
 use crate::act;
 use crate::names::{Kind, Point};
@@ -10,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
-/// Why a name could not be set or asked for; the texts are gofail's.
+/// An error from setting or querying a failpoint. The messages match gofail's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     Unknown,
@@ -42,26 +41,26 @@ struct Slot {
 
 struct Armed {
     text: String,
-    /// Evaluations in which a term was allowed, `off` too.
+    /// Number of hits that executed a term, including `off` terms.
     count: AtomicU64,
     terms: Mutex<Terms>,
 }
 
 impl Registry {
-    /// All names off; `seed` decides what percentages throw.
+    /// Creates a registry with all failpoints disabled. `seed` seeds the random numbers for percentage terms.
     pub fn new(points: &'static [Point], seed: u64) -> Registry {
         let slots = points.iter().map(|point| (point.name, Slot { point, armed: RwLock::new(None) })).collect();
         Registry { slots, dice: Mutex::new(seed), quiet: Mutex::new(()) }
     }
 
-    /// A name stands alone, as gofail has it since 0.1.0, or behind its Go package's path, as before.
+    /// Looks up a failpoint by its bare name or, as before gofail 0.1.0, by its package-qualified name.
     fn slot(&self, name: &str) -> Result<&Slot, Refusal> {
         let (package, bare) = name.rsplit_once('/').map_or((None, name), |(package, bare)| (Some(package), bare));
         let slot = self.slots.get(bare).ok_or(Refusal::Unknown)?;
         if package.is_none_or(|p| p == slot.point.package) { Ok(slot) } else { Err(Refusal::Unknown) }
     }
 
-    /// Sets a name to a term; its count begins anew.
+    /// Sets a failpoint's terms and resets its count.
     pub fn enable(&self, name: &str, text: &str) -> Result<(), Refusal> {
         let slot = self.slot(name)?;
         let Some(terms) = Terms::parse(text) else {
@@ -73,19 +72,19 @@ impl Registry {
         Ok(())
     }
 
-    /// Turns a name off. An evaluation that is under way goes on.
+    /// Disables a failpoint. An action that is already running continues.
     pub fn disable(&self, name: &str) -> Result<(), Refusal> {
         let mut armed = self.slot(name)?.armed.write().unwrap_or_else(PoisonError::into_inner);
         armed.take().map(drop).ok_or(Refusal::Disabled)
     }
 
-    /// A name's term and count.
+    /// Returns a failpoint's terms and execution count.
     pub fn status(&self, name: &str) -> Result<(String, u64), Refusal> {
         let armed = self.slot(name)?.armed().ok_or(Refusal::Disabled)?;
         Ok((armed.text.clone(), armed.count.load(Ordering::Relaxed)))
     }
 
-    /// `name=term` lines of all names in order; the term is empty when the name is off.
+    /// Returns a `name=term` line for each failpoint, sorted by name. The term is empty if the failpoint is disabled.
     pub fn listing(&self) -> String {
         let line = |(name, slot): (&&str, &Slot)| {
             let text = slot.armed().map(|a| a.text.clone()).unwrap_or_default();
@@ -94,7 +93,7 @@ impl Registry {
         self.slots.iter().map(line).collect()
     }
 
-    /// The code reached the name: does what it is set to. Answers the value of a `return` of the name's kind.
+    /// Evaluates a failpoint and performs its action. Returns the value of a `return` action if it has the expected type.
     pub fn hit(&self, name: &str) -> Option<Value> {
         let slot = self.slot(name).ok()?;
         let armed = slot.armed()?;
@@ -111,12 +110,12 @@ impl Registry {
         }
     }
 
-    /// While it is held no failpoint ends the process.
+    /// Returns a guard that keeps `panic` actions from terminating the process while it is held.
     pub fn quiet(&self) -> MutexGuard<'_, ()> {
         self.quiet.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// From 0 up to 1 (splitmix64).
+    /// Returns a random number in `[0, 1)`, using SplitMix64.
     fn throw(&self) -> f64 {
         let mut state = self.dice.lock().unwrap_or_else(PoisonError::into_inner);
         *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -133,10 +132,10 @@ impl Slot {
     }
 }
 
-/// Splits `name=term;name=term`; a later setting of a name wins.
+/// Splits `name=term;name=term`. If a name repeats, the last term wins.
 ///
 /// # Errors
-/// gofail's text. A term can hold neither `;` nor `=`, not even inside quotes.
+/// Returns gofail's message for a malformed pair. A term cannot contain `;` or `=`, even inside quotes.
 pub fn split_settings(text: &str) -> Result<BTreeMap<&str, &str>, String> {
     let mut settings = BTreeMap::new();
     for setting in text.split(';').filter(|s| !s.is_empty()) {
@@ -178,7 +177,7 @@ mod tests {
         assert_eq!(r.status("unit"), Err(Refusal::Disabled));
         assert_eq!(r.disable("unit"), Err(Refusal::Disabled));
         assert_eq!(r.hit("unit"), None);
-        r.enable("unit", "2*return->1*off").expect("a term");
+        r.enable("unit", "2*return->1*off").expect("valid term");
         let hits: Vec<_> = (0..4).map(|_| r.hit("unit")).collect();
         assert_eq!(hits, [Some(Value::Unit), Some(Value::Unit), None, None]);
         assert_eq!(r.status("unit"), Ok(("2*return->1*off".into(), 3)));
@@ -201,7 +200,7 @@ mod tests {
             ("unit", "return", Some(Value::Unit)),
             ("unit", "print", None),
         ] {
-            r.enable(name, term).expect("a term");
+            r.enable(name, term).expect("valid term");
             assert_eq!(r.hit(name), expected, "{name}={term}");
         }
     }
@@ -210,7 +209,7 @@ mod tests {
     fn a_sleep_takes_its_time_and_nonsense_none() {
         let r = registry();
         for (term, least_ms) in [("sleep(30)", 30), ("sleep(\"30ms\")", 30), ("sleep(\"x\")", 0), ("sleep", 0)] {
-            r.enable("unit", term).expect("a term");
+            r.enable("unit", term).expect("valid term");
             let began = Instant::now();
             assert_eq!(r.hit("unit"), None);
             assert!(began.elapsed() >= Duration::from_millis(least_ms), "{term}");
@@ -221,7 +220,7 @@ mod tests {
     fn percentages_are_kept_and_repeat_with_the_seed() {
         let draw = || {
             let r = registry();
-            r.enable("unit", "25%return").expect("a term");
+            r.enable("unit", "25%return").expect("valid term");
             (0..4000).map(|_| r.hit("unit").is_some()).collect::<Vec<_>>()
         };
         let first = draw();

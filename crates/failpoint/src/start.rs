@@ -1,4 +1,4 @@
-//! The process's one registry, and what the environment says about it.
+//! The global failpoint registry and its initialization from the environment.
 
 use crate::http;
 use crate::names::POINTS;
@@ -8,9 +8,9 @@ use std::net::TcpListener;
 use std::sync::LazyLock;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-/// Settings at start: `name=term;name=term`.
+/// Environment variable with the initial failpoints: `name=term;name=term`.
 const SETTINGS: &str = "GOFAIL_FAILPOINTS";
-/// Where the control server listens, `host:port`.
+/// Environment variable with the `host:port` of the HTTP control server.
 const LISTEN: &str = "GOFAIL_HTTP";
 
 static REGISTRY: LazyLock<Registry> = LazyLock::new(|| Registry::new(&POINTS, seed()));
@@ -20,22 +20,21 @@ fn seed() -> u64 {
     now.subsec_nanos().into()
 }
 
-/// What [`crate::point!`] calls.
+/// Evaluates the named failpoint. Called by [`crate::point!`].
 pub fn hit(name: &str) -> Option<Value> {
     REGISTRY.hit(name)
 }
 
-/// Sets what `GOFAIL_FAILPOINTS` says and serves HTTP where `GOFAIL_HTTP` says. A name that does not exist is passed
-/// over and a bad term only printed, as gofail does. With port 0 the address is printed to standard error.
+/// Enables the failpoints in `GOFAIL_FAILPOINTS` and starts the control server on `GOFAIL_HTTP`. As in gofail, unknown names are skipped and invalid terms are only printed. With port 0, the chosen address is printed to stderr.
 ///
 /// # Errors
-/// The settings can't be split, or the address can't be had: gofail ends the process with code 1 then.
+/// Fails if the failpoint list is malformed or the address cannot be bound. gofail exits with code 1 in these cases.
 pub fn start() -> Result<(), String> {
     let variable = |name| std::env::var(name).ok().filter(|v| !v.is_empty());
     if let Some(text) = variable(SETTINGS) {
         let settings = split_settings(&text).map_err(|e| format!("fail to parse failpoint: {e}"))?;
         for (name, term) in settings {
-            // What is wrong with a term was printed.
+            // `enable` has already printed any parse error.
             let _refused = REGISTRY.enable(name, term);
         }
     }

@@ -1,4 +1,4 @@
-//! Terms: what a failpoint does when it is hit.
+//! Parsing and evaluation of gofail terms, which specify what a failpoint does when it is hit.
 //!
 //! ```text
 //! terms    = term { "->" term }                       "->" may end the text
@@ -8,27 +8,25 @@
 //! value    = "()" | "(" ( "text" | `text` | integer | true | false ) ")"
 //! ```
 //!
-//! Each evaluation takes the first term that its modifiers allow: a percentage by a throw of dice, a count as long as
-//! it is not used up. A count is used up only when the modifiers before it allowed the term. When no term is allowed
-//! nothing happens. There is no white space between the parts.
+//! Each evaluation runs the first term that its modifiers allow. A percentage allows it at random, and a count allows it until the count is exhausted. A count is decremented only if the preceding modifiers allowed the term. If no term is allowed, nothing happens. Whitespace is not permitted between tokens.
 //!
-//! gofail reads `50%` as a count without its star and refuses it (it wants `50.0%`); here both are percentages.
+//! gofail rejects `50%` and requires `50.0%`. This parser accepts both.
 
-/// What a `return` term carries.
+/// The argument of a failpoint action such as `return`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Value {
-    /// `return` and `return()`.
+    /// No value, as in `return` or `return()`.
     Unit,
-    /// `return("text")`.
+    /// A string, as in `return("text")`.
     Text(String),
-    /// `return(7)`.
+    /// An integer, as in `return(7)`.
     Int(i64),
-    /// `return(true)`.
+    /// A boolean, as in `return(true)`.
     Bool(bool),
 }
 
 impl std::fmt::Display for Value {
-    /// As Go's `%v`.
+    /// Formats the value like Go's `%v` verb.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Value::Unit => f.write_str("{}"),
@@ -39,7 +37,7 @@ impl std::fmt::Display for Value {
     }
 }
 
-/// What a term does.
+/// The kind of action that a failpoint term performs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verb {
     Off,
@@ -59,7 +57,7 @@ const VERBS: [(&str, Verb); 6] = [
     ("break", Verb::Break),
 ];
 
-/// One evaluation's outcome.
+/// The action selected by evaluating a failpoint's terms.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Action {
     pub verb: Verb,
@@ -68,9 +66,9 @@ pub struct Action {
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Modifier {
-    /// 0 to 1.
+    /// The probability that the term runs, from 0 to 1.
     Chance(f64),
-    /// Left.
+    /// The number of times that the term may still run.
     Count(u64),
 }
 
@@ -80,12 +78,12 @@ struct Term {
     action: Action,
 }
 
-/// A chain of terms and what is left of its counts.
+/// A chain of failpoint terms, with their remaining counts.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Terms(Vec<Term>);
 
 impl Terms {
-    /// Parses a chain; `None` when the text is no chain.
+    /// Parses a chain of terms. Returns `None` on a syntax error.
     pub fn parse(text: &str) -> Option<Terms> {
         let mut chain = Vec::new();
         let mut rest = text;
@@ -97,7 +95,7 @@ impl Terms {
         (!chain.is_empty()).then_some(Terms(chain))
     }
 
-    /// What to do now; `dice` throws a number from 0 up to 1.
+    /// Returns the action of the first allowed term. `random` must return a number in `[0, 1)`.
     pub fn evaluate(&mut self, dice: &mut dyn FnMut() -> f64) -> Option<Action> {
         self.0.iter_mut().find_map(|t| t.modifiers.iter_mut().all(|m| m.allows(dice)).then(|| t.action.clone()))
     }
@@ -143,7 +141,7 @@ fn modifiers(text: &str) -> Option<(Vec<Modifier>, &str)> {
     Some((found, rest))
 }
 
-/// Parses `(…)`.
+/// Parses a parenthesized value and returns it with the remaining input.
 fn value(text: &str) -> Option<(Value, &str)> {
     let inside = text.strip_prefix('(')?;
     let (value, rest) = match inside.as_bytes().first()? {
@@ -169,7 +167,7 @@ fn bare(word: &str) -> Option<Value> {
     }
 }
 
-/// Parses the rest of a quoted text, with Go's commonest escapes.
+/// Parses a string after its opening quote. Supports only Go's most common escapes.
 fn quoted(text: &str) -> Option<(Value, &str)> {
     let mut out = String::new();
     let mut chars = text.char_indices();
@@ -230,7 +228,7 @@ mod tests {
             ("100%off", action(Verb::Off, Value::Unit)),
             ("100.0%2*off", action(Verb::Off, Value::Unit)),
         ] {
-            let mut terms = Terms::parse(term).unwrap_or_else(|| panic!("{term} is a term"));
+            let mut terms = Terms::parse(term).unwrap_or_else(|| panic!("failed to parse {term}"));
             assert_eq!(terms.evaluate(&mut never), Some(expected), "{term}");
         }
     }
@@ -277,7 +275,7 @@ mod tests {
 
     #[test]
     fn counted_terms_are_used_up_in_order_and_then_nothing_happens() {
-        let mut terms = Terms::parse("2*return(1)->1*return(2)").expect("a chain");
+        let mut terms = Terms::parse("2*return(1)->1*return(2)").expect("valid terms");
         let mut seen = || terms.evaluate(&mut never).map(|a| a.value);
         assert_eq!([seen(), seen()], [Some(Value::Int(1)), Some(Value::Int(1))]);
         assert_eq!([seen(), seen(), seen()], [Some(Value::Int(2)), None, None]);
@@ -285,7 +283,7 @@ mod tests {
 
     #[test]
     fn the_last_term_without_a_modifier_stays() {
-        let mut terms = Terms::parse("1*panic->0*print->off").expect("a chain");
+        let mut terms = Terms::parse("1*panic->0*print->off").expect("valid terms");
         let mut seen = || terms.evaluate(&mut never).map(|a| a.verb);
         assert_eq!([seen(), seen(), seen()], [Some(Verb::Panic), Some(Verb::Off), Some(Verb::Off)]);
     }
@@ -293,8 +291,8 @@ mod tests {
     #[test]
     fn a_percentage_falls_through_to_the_next_term() {
         let mut throws = [0.2, 0.3, 0.25].into_iter();
-        let mut dice = || throws.next().expect("one throw an evaluation");
-        let mut terms = Terms::parse("25%return->off").expect("a chain");
+        let mut dice = || throws.next().expect("one random number per evaluation");
+        let mut terms = Terms::parse("25%return->off").expect("valid terms");
         let verbs: Vec<_> = (0..3).filter_map(|_| terms.evaluate(&mut dice)).map(|a| a.verb).collect();
         assert_eq!(verbs, [Verb::Return, Verb::Off, Verb::Return]);
     }
@@ -302,8 +300,8 @@ mod tests {
     #[test]
     fn a_count_behind_a_percentage_counts_only_what_the_percentage_allowed() {
         let mut throws = [0.9, 0.1, 0.1].into_iter();
-        let mut dice = || throws.next().expect("one throw an evaluation");
-        let mut terms = Terms::parse("50%1*print").expect("a chain");
+        let mut dice = || throws.next().expect("one random number per evaluation");
+        let mut terms = Terms::parse("50%1*print").expect("valid terms");
         let hits: Vec<_> = (0..3).map(|_| terms.evaluate(&mut dice).is_some()).collect();
         assert_eq!(hits, [false, true, false]);
     }

@@ -1,4 +1,4 @@
-//! `time.Duration`: reading and printing.
+//! Parsing and formatting of durations, compatible with Go's `time.Duration`.
 
 use crate::quote;
 use std::time::Duration;
@@ -7,10 +7,10 @@ const NS_PER_US: u128 = 1_000;
 const NS_PER_MS: u128 = 1_000_000;
 const NS_PER_S: u128 = 1_000_000_000;
 
-/// `time.ParseDuration`: nanoseconds, maybe negative.
+/// Parses a duration into signed nanoseconds, like Go's `time.ParseDuration`.
 ///
 /// # Errors
-/// Go's text, e.g. `time: missing unit in duration "5"`.
+/// Returns Go's message, such as `time: missing unit in duration "5"`.
 pub fn parse_duration(text: &str) -> Result<i64, String> {
     let invalid = || format!("time: invalid duration {}", quote(text));
     let (negative, mut rest) = match text.as_bytes().first() {
@@ -34,7 +34,7 @@ pub fn parse_duration(text: &str) -> Result<i64, String> {
     i64::try_from(signed).map_err(|_| invalid())
 }
 
-/// One `number unit` pair from the front of `rest`.
+/// Parses one number and its unit from the start of `rest`. Returns the nanoseconds and the remaining input.
 fn duration_part<'a>(text: &str, rest: &'a str) -> Result<(u128, &'a str), String> {
     let invalid = || format!("time: invalid duration {}", quote(text));
     let whole_end = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
@@ -65,7 +65,7 @@ fn duration_part<'a>(text: &str, rest: &'a str) -> Result<(u128, &'a str), Strin
     Ok((ns, rest))
 }
 
-/// In floating point, as Go computes it: the last digit of an odd fraction must come out the same.
+/// Converts fractional digits to nanoseconds. Uses floating point like Go, so that rounding is identical.
 fn fraction_ns(digits: &str, unit: u128) -> u128 {
     const LIMIT: u64 = (1 << 63) - 1;
     let (mut value, mut scale) = (0u64, 1f64);
@@ -79,18 +79,18 @@ fn fraction_ns(digits: &str, unit: u128) -> u128 {
     (value as f64 * (unit as f64 / scale)) as u128
 }
 
-/// A parsed duration as the type the rest of the program uses: below zero means none.
+/// Converts signed nanoseconds to a `Duration`, clamping negative values to zero.
 pub fn clamp(ns: i64) -> Duration {
     Duration::from_nanos(u64::try_from(ns).unwrap_or(0))
 }
 
-/// [`format_duration`] for one that may be negative.
+/// Formats signed nanoseconds like [`format_duration`].
 pub fn format_nanoseconds(ns: i64) -> String {
     let sign = if ns < 0 { "-" } else { "" };
     format!("{sign}{}", format_duration(Duration::from_nanos(ns.unsigned_abs())))
 }
 
-/// `time.Duration.String`: `1m0s`, `100ms`, `1.5s`.
+/// Formats a duration like Go's `time.Duration.String`: `1m0s`, `100ms`, `1.5s`.
 pub fn format_duration(d: Duration) -> String {
     let ns = d.as_nanos();
     match ns {
@@ -110,7 +110,7 @@ pub fn format_duration(d: Duration) -> String {
     }
 }
 
-/// `ns / unit` with as many decimals as there are, no trailing zeros.
+/// Formats `ns / unit` as an exact decimal without trailing zeros.
 fn decimal(ns: u128, unit: u128) -> String {
     let width = unit.ilog10() as usize;
     let fraction = format!("{:0width$}", ns % unit);

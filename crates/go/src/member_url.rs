@@ -39,9 +39,9 @@ pub struct MemberUrl {
     pub scheme: Scheme,
     /// Host name or IP address, without brackets but with the IPv6 zone. May be empty.
     pub host: String,
-    /// 0 if the URL has no port or one that is out of range (see [`has_port`](MemberUrl::has_port)).
+    /// The port, or 0 if it is missing or out of range (see [`has_port`](MemberUrl::has_port)).
     pub port: u16,
-    /// Percent-decoded; always empty for http and https.
+    /// The percent-decoded path. Always empty for http and https.
     pub path: String,
     authority: String,
 }
@@ -50,7 +50,7 @@ impl MemberUrl {
     /// Parses one URL, ignoring whitespace around it.
     ///
     /// # Errors
-    /// etcd's text, if the scheme is unknown or an HTTP URL is not `scheme://host:port`.
+    /// Returns Go etcd's message if the scheme is unknown or an HTTP URL is not `scheme://host:port`.
     pub fn parse(text: &str) -> Result<MemberUrl, String> {
         let text = text.trim();
         let url = Url::parse(text)?;
@@ -80,7 +80,7 @@ impl MemberUrl {
     /// Parses a comma-separated list. The result is sorted and has no duplicates.
     ///
     /// # Errors
-    /// The text for the first invalid URL.
+    /// Returns the error for the first invalid URL.
     pub fn parse_list(text: &str) -> Result<Vec<MemberUrl>, String> {
         let mut urls = MemberUrl::parse_all(text.split(','))?;
         urls.dedup();

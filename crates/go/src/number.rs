@@ -1,15 +1,15 @@
-//! `strconv`: numbers and booleans.
+//! Parsing of integers and booleans, compatible with Go's `strconv`.
 
 use crate::quote;
 
-/// Why a text is no number.
+/// The reason that a number failed to parse.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Why {
     Syntax,
     Range,
 }
 
-/// The error of a function of `strconv`; it prints as Go's.
+/// A parse error that is displayed like Go's `strconv.NumError`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NumberError {
     pub why: Why,
@@ -22,7 +22,7 @@ impl NumberError {
         NumberError { why, function, text: text.to_owned() }
     }
 
-    /// The text of Go's `flag` package.
+    /// Returns the message that Go's `flag` package uses for this error.
     pub fn flag_text(&self) -> &'static str {
         match self.why {
             Why::Syntax => "parse error",
@@ -47,10 +47,10 @@ impl std::fmt::Display for NumberError {
     }
 }
 
-/// `strconv.ParseBool`.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 ///
 /// # Errors
-/// Anything but Go's twelve spellings.
+/// Fails unless the text is one of the twelve spellings that Go accepts.
 pub fn parse_bool(text: &str) -> Result<bool, NumberError> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Ok(true),
@@ -59,19 +59,18 @@ pub fn parse_bool(text: &str) -> Result<bool, NumberError> {
     }
 }
 
-/// `strconv.ParseUint(text, base, bits)`; base 0 reads `0x`, `0o`, `0b`, a leading zero for octal, and underscores between
-/// digits.
+/// Parses an unsigned integer like Go's `strconv.ParseUint`. Base 0 accepts the prefixes `0x`, `0o`, `0b` and `0` (octal), and underscores between digits.
 ///
 /// # Errors
-/// Not a number, or more than `bits` hold.
+/// Fails if the text is not a number or does not fit in `bits` bits.
 pub fn parse_uint(text: &str, base: u32, bits: u32) -> Result<u64, NumberError> {
     magnitude(text, base, bits).map_err(|why| NumberError::new(why, "ParseUint", text))
 }
 
-/// `strconv.ParseInt(text, base, 64)`; `Atoi` is base 10.
+/// Parses a signed integer like Go's `strconv.ParseInt(text, base, 64)`. Use base 10 for `Atoi`.
 ///
 /// # Errors
-/// Not a number, or out of range.
+/// Fails if the text is not a number or is out of range.
 pub fn parse_int(text: &str, base: u32) -> Result<i64, NumberError> {
     let (negative, digits) = match text.as_bytes().first() {
         Some(b'-') => (true, &text[1..]),
@@ -112,7 +111,7 @@ fn radix_of(text: &str) -> (u32, &str) {
     }
 }
 
-/// A base prefix counts as a digit.
+/// Returns whether every underscore is between two digits. A base prefix counts as a digit.
 fn underscores_stand_between_digits(text: &str) -> bool {
     let prefixed = matches!(text.get(..2), Some("0x" | "0X" | "0o" | "0O" | "0b" | "0B"));
     let mut last_was_digit = prefixed;

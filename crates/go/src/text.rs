@@ -1,8 +1,8 @@
-//! `strconv.Quote`, `encoding/json`, `encoding/csv`, and other texts.
+//! String quoting and formatting, compatible with Go's `strconv`, `encoding/json` and `encoding/csv`.
 
 use std::fmt::Write as _;
 
-/// `strconv.Quote`, for bytes that need not be UTF-8.
+/// Quotes a string like Go's `strconv.Quote`. The input need not be valid UTF-8.
 pub fn quote(text: impl AsRef<[u8]>) -> String {
     let bytes = text.as_ref();
     let mut out = String::with_capacity(bytes.len() + 2);
@@ -36,13 +36,12 @@ fn quote_char(out: &mut String, c: char) {
     };
 }
 
-/// Whether all of it is text that can be shown as it is (`unicode.IsPrint`).
+/// Returns whether `text` is valid UTF-8 with only printable characters (Go's `unicode.IsPrint`).
 pub fn is_shown(text: &[u8]) -> bool {
     std::str::from_utf8(text).is_ok_and(|text| text.chars().all(is_printable))
 }
 
-/// `strconv.IsPrint`: control, format, private, separator and unassigned characters are not printed as they are. Rust's `Debug`
-/// has the same rule behind a text's first character, by a newer Unicode (docs/COMPAT.md).
+/// Returns whether `c` is printable, like Go's `strconv.IsPrint`. Control, format, private-use, separator and unassigned characters are not. Rust's `escape_debug` applies the same rule after a string's first character, but with a newer Unicode version (see docs/COMPAT.md).
 fn is_printable(c: char) -> bool {
     if c.is_ascii() {
         return !c.is_ascii_control();
@@ -50,7 +49,7 @@ fn is_printable(c: char) -> bool {
     String::from_iter([' ', c]).escape_debug().nth(1) == Some(c)
 }
 
-/// `strconv.Unquote` of a text in double quotes, single quotes or backquotes; `None` where Go fails.
+/// Unquotes a double-quoted or backquoted string like Go's `strconv.Unquote`. Returns `None` for any other input.
 pub fn unquote(text: &[u8]) -> Option<Vec<u8>> {
     let (quote, inner) = match text {
         [q, inner @ .., end] if q == end => (*q, inner),
@@ -77,7 +76,7 @@ pub fn unquote(text: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// One escape sequence behind its backslash. Answers what follows it.
+/// Decodes the escape sequence after a backslash into `out` and returns the remaining input.
 fn unescape<'a>(rest: &'a [u8], out: &mut Vec<u8>) -> Option<&'a [u8]> {
     let (letter, after) = rest.split_first()?;
     let simple = match letter {
@@ -116,13 +115,13 @@ fn number(text: &[u8], digits: usize, radix: u32) -> Option<(u32, &[u8])> {
     Some((u32::from_str_radix(digits, radix).ok()?, after))
 }
 
-/// How `fmt` prints a list of texts with `%q`.
+/// Formats a list of strings like Go's `%q` verb.
 pub fn quote_all(texts: &[String]) -> String {
     let quoted: Vec<String> = texts.iter().map(quote).collect();
     format!("[{}]", quoted.join(" "))
 }
 
-/// Sizes as `humanize.Bytes` prints them: base 1000, one decimal below 10.
+/// Formats a size like Go's `humanize.Bytes`: SI units, with one decimal for values below 10.
 pub fn bytes_text(bytes: u64) -> String {
     const UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
     if bytes < 10 {
@@ -134,10 +133,10 @@ pub fn bytes_text(bytes: u64) -> String {
     if value < 10.0 { format!("{value:.1} {unit}") } else { format!("{} {unit}", value.round_ties_even()) }
 }
 
-/// A comma separated list as `encoding/csv` reads one line: items in quotes may hold commas.
+/// Splits one line of comma-separated values like Go's `encoding/csv`. Quoted items may contain commas.
 ///
 /// # Errors
-/// A quote at the wrong place.
+/// Fails on a misplaced or unclosed quote.
 pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
     let mut items = Vec::new();
     if text.is_empty() {
@@ -182,12 +181,12 @@ pub fn split_csv(text: &str) -> Result<Vec<String>, String> {
     }
 }
 
-/// A text as `encoding/json` writes it: `<`, `>`, `&` and U+2028/9 escaped.
+/// Encodes a JSON string like Go's `encoding/json`, which also escapes `<`, `>`, `&`, U+2028 and U+2029.
 pub fn json_string(text: &str) -> String {
     json(text, &['<', '>', '&', '\u{2028}', '\u{2029}'])
 }
 
-/// A text as zap's log lines have it: JSON, no more escaped than must be.
+/// Encodes a JSON string with only the required escapes, as zap does in log lines.
 pub fn log_string(text: &str) -> String {
     json(text, &[])
 }
@@ -211,7 +210,7 @@ fn json(text: &str, also_escaped: &[char]) -> String {
     out
 }
 
-/// An operating system's error in Go's words, which are libc's in lower case; another error's own.
+/// Formats an OS error as Go does: libc's message with a lowercase first letter. Other errors are formatted unchanged.
 pub fn os_text(e: &std::io::Error) -> String {
     let text = e.to_string();
     let Some((plain, _)) = text.split_once(" (os error") else { return text };

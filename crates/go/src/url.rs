@@ -10,7 +10,7 @@ use std::net::Ipv6Addr;
 /// A parsed URL (Go's `url.URL`). [`Display`](fmt::Display) prints it as Go's `URL.String` does.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Url {
-    /// In lower case; empty for a relative reference.
+    /// The scheme in lower case. Empty for a relative reference.
     pub scheme: String,
     /// Everything after `scheme:` if that does not start with a slash. Not percent-decoded.
     pub opaque: String,
@@ -18,7 +18,7 @@ pub struct Url {
     pub user: Option<(Vec<u8>, Option<Vec<u8>>)>,
     /// `host` or `host:port`, percent-decoded. An IPv6 address keeps its brackets and its zone: `[fe80::1%eth0]:2380`.
     pub host: String,
-    /// Percent-decoded.
+    /// The percent-decoded path.
     pub path: String,
     text: String,
 }
@@ -37,7 +37,7 @@ impl Url {
     /// Parses an absolute URL or a relative reference (Go's `url.Parse`).
     ///
     /// # Errors
-    /// Go's text: `parse "TEXT": REASON`.
+    /// Returns Go's message: `parse "TEXT": REASON`.
     pub fn parse(text: &str) -> Result<Url, String> {
         let (main, fragment) = text.split_once('#').unwrap_or((text, ""));
         let mut url = parse_reference(main).map_err(|why| format!("parse {}: {why}", quote(main)))?;

@@ -1,52 +1,50 @@
-//! Where processors spend their time: a timer of the process (`ITIMER_PROF`) interrupts whichever thread runs, 100 times a
-//! second of processor time, and its stack is remembered. By the crate `pprof`, TiKV's.
+//! CPU profiling with TiKV's `pprof` crate. A process timer (`ITIMER_PROF`) interrupts the running thread 100 times per second of CPU time and records its stack.
 //!
-//! A stack is unwound by the tables that the compiler and the C library leave for that. Left out is what runs in the
-//! unwinder itself, in the loader and in the kernel's own page (vDSO): there a second unwinding could trip over the first.
+//! Stacks are unwound with the unwind tables of the program and the C library. Samples in the unwinder, the dynamic loader and the vDSO are skipped, because unwinding there could interfere with an unwind that is in progress.
 
 use crate::format::Profile;
 use crate::symbols::{Call, Frame};
 use pprof::{Frames, ProfilerGuard, ProfilerGuardBuilder, UnresolvedReport};
 use std::time::{Duration, Instant};
 
-/// Samples a second of processor time, as in Go.
+/// Number of samples per second of CPU time, as in Go.
 const FREQUENCY: i32 = 100;
-/// A part of the name of each library where no stack is unwound.
+/// Substrings of the paths of libraries in which stacks are not unwound.
 const LEFT_OUT: [&str; 3] = ["/libgcc_s", "/ld-linux", "linux-vdso"];
 
-/// Being measured, until it is dropped.
+/// A running CPU profiler. Dropping it stops sampling.
 pub struct Sampling {
     guard: ProfilerGuard<'static>,
     begun: Instant,
 }
 
-/// What was measured, in addresses.
+/// CPU samples whose addresses have not been resolved to symbols yet.
 pub struct Samples {
     report: UnresolvedReport,
     lasted: Duration,
 }
 
 impl Sampling {
-    /// Begins.
+    /// Starts sampling.
     ///
     /// # Errors
-    /// Somebody measures already, or there is no place for a temporary file.
+    /// Fails if another CPU profile is running or a temporary file cannot be created.
     pub fn start() -> Result<Sampling, String> {
         let guard = ProfilerGuardBuilder::default().frequency(FREQUENCY).blocklist(&LEFT_OUT).build();
         let guard = guard.map_err(|e| match e {
             pprof::Error::Running => "cpu profiling already in use".to_owned(),
             pprof::Error::CreatingError => {
-                "the sampler needs a temporary file: name a folder that this process may write to in TMPDIR".to_owned()
+                "failed to create a temporary file for the profiler; set TMPDIR to a writable directory".to_owned()
             }
             other => other.to_string(),
         })?;
         Ok(Sampling { guard, begun: Instant::now() })
     }
 
-    /// Ends. Names are not looked up yet, which may take long.
+    /// Stops sampling and returns the samples, without the slow step of resolving symbols.
     ///
     /// # Errors
-    /// What was measured can't be read.
+    /// Fails if the recorded samples cannot be read.
     pub fn finish(self) -> Result<Samples, String> {
         let report = self.guard.report().build_unresolved().map_err(|e| e.to_string())?;
         Ok(Samples { report, lasted: self.begun.elapsed() })
@@ -54,7 +52,7 @@ impl Sampling {
 }
 
 impl Samples {
-    /// The profile. Takes a second or so when it is done for the first time.
+    /// Resolves the symbols and builds the profile. The first call takes about a second.
     pub fn into_profile(self) -> Profile {
         let period = 1_000_000_000 / i64::from(FREQUENCY);
         let mut profile = Profile::new(&[("samples", "count"), ("cpu", "nanoseconds")])
@@ -81,12 +79,12 @@ fn frame(calls: &[pprof::Symbol]) -> Frame {
 
 impl std::fmt::Debug for Sampling {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Sampling").field("begun", &self.begun).finish_non_exhaustive()
+        f.debug_struct("CpuProfiler").field("started_at", &self.begun).finish_non_exhaustive()
     }
 }
 
 impl std::fmt::Debug for Samples {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Samples").field("lasted", &self.lasted).finish_non_exhaustive()
+        f.debug_struct("Samples").field("duration", &self.lasted).finish_non_exhaustive()
     }
 }

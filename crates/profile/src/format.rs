@@ -1,5 +1,4 @@
-//! `profile.proto` of pprof, as far as it is written here: strings, functions and places stand in tables, samples refer to
-//! them by number. <https://github.com/google/pprof/blob/main/proto/profile.proto>
+//! The subset of pprof's `profile.proto` that this crate writes. Strings, functions and locations are stored in tables, which samples reference by index or ID. See <https://github.com/google/pprof/blob/main/proto/profile.proto>.
 
 use crate::symbols::{Call, Frame};
 use flate2::Compression;
@@ -35,7 +34,7 @@ pub(crate) struct Root {
     pub default_sample_type: i64,
 }
 
-/// Indices of strings.
+/// The type and unit of a sample value, as indexes into the string table.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct ValueType {
     #[prost(int64, tag = "1")]
@@ -46,7 +45,7 @@ pub(crate) struct ValueType {
 
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Sample {
-    /// The innermost first.
+    /// Location IDs of the stack, innermost first.
     #[prost(uint64, repeated, tag = "1")]
     pub locations: Vec<u64>,
     #[prost(int64, repeated, tag = "2")]
@@ -67,7 +66,7 @@ pub(crate) struct Label {
 pub(crate) struct Location {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// Several where calls were inlined, the innermost first.
+    /// The source lines of this location, innermost first. There are several if calls were inlined.
     #[prost(message, repeated, tag = "4")]
     pub lines: Vec<Line>,
 }
@@ -90,7 +89,7 @@ pub(crate) struct Function {
     pub file: i64,
 }
 
-/// A profile in the making.
+/// A builder for a pprof profile.
 #[derive(Debug)]
 pub struct Profile {
     root: Root,
@@ -100,7 +99,7 @@ pub struct Profile {
 }
 
 impl Profile {
-    /// Without samples; `types` are what is measured and its unit, such as `("cpu", "nanoseconds")`.
+    /// Creates an empty profile. `types` lists the name and unit of each sample value, such as `("cpu", "nanoseconds")`.
     pub fn new(types: &[(&str, &str)]) -> Profile {
         let mut profile = Profile {
             root: Root::default(),
@@ -108,14 +107,14 @@ impl Profile {
             functions: HashMap::new(),
             locations: HashMap::new(),
         };
-        // The first string is the empty one.
+        // The pprof format requires the string table to start with the empty string.
         profile.string("");
         profile.root.sample_types = types.iter().map(|of| profile.value_type(*of)).collect();
         profile.root.time_nanos = nanos(SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default());
         profile
     }
 
-    /// What lies between two samples.
+    /// Sets the sampling period, with its type and unit.
     #[must_use]
     pub fn with_period(mut self, kind: (&str, &str), period: i64) -> Profile {
         self.root.period_type = Some(self.value_type(kind));
@@ -123,21 +122,21 @@ impl Profile {
         self
     }
 
-    /// What tools show first; else it is the last type.
+    /// Sets the sample type that tools display by default. Without this, they use the last type.
     #[must_use]
     pub fn showing(mut self, kind: &str) -> Profile {
         self.root.default_sample_type = self.string(kind);
         self
     }
 
-    /// How long it was measured.
+    /// Sets the duration that the profile covers.
     #[must_use]
     pub fn over(mut self, duration: Duration) -> Profile {
         self.root.duration_nanos = nanos(duration);
         self
     }
 
-    /// What its reader has to know.
+    /// Adds a free-form comment for readers of the profile.
     #[must_use]
     pub fn remarking(mut self, text: &str) -> Profile {
         let text = self.string(text);
@@ -145,7 +144,7 @@ impl Profile {
         self
     }
 
-    /// Adds a sample: a value of each type, seen in `stack`, whose innermost frame comes first.
+    /// Adds a sample with one value per sample type. `stack` starts with the innermost frame.
     pub fn add<'a>(&mut self, stack: impl IntoIterator<Item = &'a Frame>, values: &[i64], labels: &[(&str, &str)]) {
         let locations = stack.into_iter().map(|frame| self.location(frame)).collect();
         let labels =
@@ -153,11 +152,11 @@ impl Profile {
         self.root.samples.push(Sample { locations, values: values.to_vec(), labels });
     }
 
-    /// The whole, gzipped, as pprof's tools and collectors take it.
+    /// Encodes the profile as gzipped protobuf, the form that pprof tools read.
     pub fn into_bytes(self) -> Vec<u8> {
         let mut zip = GzEncoder::new(Vec::new(), Compression::fast());
-        zip.write_all(&self.root.encode_to_vec()).expect("memory takes what is written");
-        zip.finish().expect("memory takes what is written")
+        zip.write_all(&self.root.encode_to_vec()).expect("writing to a Vec cannot fail");
+        zip.finish().expect("writing to a Vec cannot fail")
     }
 
     fn value_type(&mut self, (kind, unit): (&str, &str)) -> ValueType {
@@ -187,7 +186,7 @@ impl Profile {
         let (name, file) = (self.string(&call.name), self.string(&call.file));
         let next = self.root.functions.len() as u64 + 1;
         let function = *self.functions.entry((name, file)).or_insert_with(|| {
-            // No system name: tools take those that have the same for C++ and cut out what stands in angle brackets.
+            // Omit `system_name`. If it equals the name, pprof tools treat the symbol as C++ and strip its generic arguments.
             self.root.functions.push(Function { id: next, name, file });
             next
         });
@@ -232,7 +231,7 @@ mod tests {
         assert_eq!(root.samples[1].locations, [2]);
         let names: Vec<_> =
             root.locations[0].lines.iter().map(|line| text(root.functions[line.function as usize - 1].name)).collect();
-        assert_eq!(names, ["inner", "middle"], "inlined calls share a place");
+        assert_eq!(names, ["inner", "middle"], "inlined calls must share one location");
         assert_eq!(text(root.samples[1].labels[0].text), "core");
         assert_eq!((root.period, root.duration_nanos, text(root.comments[0])), (10, 1_000_000_000, "of a test"));
     }

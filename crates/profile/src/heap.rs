@@ -1,5 +1,4 @@
-//! Who holds memory: jemalloc samples an allocation of each 512 KiB or so and remembers its stack, once [`start`] has asked
-//! it to. It has to be built and started for that (`.cargo/config.toml`: `prof:true,prof_active:false,prof_accum:true`).
+//! Heap profiling. After [`start`], jemalloc records the stack of about one allocation per 512 KiB allocated. This requires jemalloc to be built and configured for profiling (`prof:true,prof_active:false,prof_accum:true` in `.cargo/config.toml`).
 
 use crate::format::Profile;
 use crate::symbols::Symbols;
@@ -12,27 +11,27 @@ use std::io::{Read as _, Seek as _};
 use std::os::fd::AsRawFd as _;
 use tikv_jemalloc_ctl::{profiling, raw};
 
-/// Why there is no such profile.
-const NOT_BUILT: &str = "this build has no heap profiles: jemalloc was built or started without prof:true";
+/// The error message for a jemalloc without profiling support.
+const NOT_BUILT: &str = "heap profiling is unavailable: jemalloc was built or started without prof:true";
 
-/// What the stack of an allocation begins with: jemalloc's own work, of no interest.
+/// Name prefixes of jemalloc's internal functions, which are trimmed from allocation stacks.
 const OWN: [&str; 3] = ["_rjem_", "prof_", "imalloc"];
 
-/// A moment's memory.
+/// The sampled heap allocations at one point in time.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Heap {
-    /// Bytes between two samples.
+    /// Average number of allocated bytes between two samples.
     interval: u64,
     places: Vec<Place>,
 }
 
-/// What was allocated in one place of the program; as sampled, so estimates.
+/// The allocations made from one call stack, estimated from samples.
 #[derive(Clone, Debug, PartialEq)]
 struct Place {
-    /// Addresses, the innermost first.
+    /// Return addresses of the stack, innermost first.
     stack: Vec<usize>,
     held: Amount,
-    /// Since sampling began.
+    /// Total allocated since sampling started, including memory that was freed.
     allocated: Amount,
 }
 
@@ -42,57 +41,55 @@ struct Amount {
     bytes: f64,
 }
 
-/// Which figures tools show first.
+/// The sample type that pprof tools display by default for a heap profile.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum First {
-    /// Go's `heap`.
+    /// Memory in use, as in Go's `heap` profile.
     Held,
-    /// Go's `allocs`.
+    /// All memory ever allocated, as in Go's `allocs` profile.
     Allocated,
 }
 
-/// Samples from now on; costs little.
+/// Starts sampling allocations. The overhead is low.
 ///
 /// # Errors
-/// jemalloc was not built for it.
+/// Fails if jemalloc was built or started without profiling support.
 pub fn start() -> Result<(), String> {
     if !is_built() {
         return Err(NOT_BUILT.to_owned());
     }
-    // SAFETY: `prof.active` is a bool of jemalloc's (its manual, "prof.active (bool) rw").
-    unsafe { raw::write(b"prof.active\0", true) }.map_err(|e| format!("jemalloc does not sample: {e}"))
+    // SAFETY: `prof.active` has type `bool` ("prof.active (bool) rw" in the jemalloc manual).
+    unsafe { raw::write(b"prof.active\0", true) }.map_err(|e| format!("failed to activate jemalloc heap profiling: {e}"))
 }
 
 fn is_built() -> bool {
-    // Where it is not the program's allocator it answers all the same, but was never asked for anything.
+    // This also succeeds if jemalloc is not the global allocator. Profiles are then empty.
     profiling::prof::read().unwrap_or(false)
 }
 
 impl Heap {
-    /// What is held now.
+    /// Captures the current heap samples.
     ///
     /// # Errors
-    /// Nothing is sampled, or jemalloc can't say.
+    /// Fails if profiling is unavailable or jemalloc's dump cannot be produced or parsed.
     pub fn now() -> Result<Heap, String> {
         if !is_built() {
             return Err(NOT_BUILT.to_owned());
         }
-        let failed = |e: std::io::Error| format!("no memory for a profile: {e}");
-        // jemalloc writes to files only.
+        let failed = |e: std::io::Error| format!("failed to buffer the heap profile in memory: {e}");
+        // Use a memfd, because jemalloc can only dump a profile to a file.
         let memory = memfd_create("heap", MemfdFlags::CLOEXEC).map_err(|e| failed(e.into()))?;
         let path = CString::new(format!("/proc/self/fd/{}", memory.as_raw_fd())).map_err(|e| e.to_string())?;
-        // SAFETY: `prof.dump` takes a pointer to a C string (its manual, "prof.dump (const char *) -w"); `path` is one
-        // and lives until the call has returned.
+        // SAFETY: `prof.dump` takes a pointer to a C string ("prof.dump (const char *) -w" in the jemalloc manual). `path` is a valid C string that outlives the call.
         let dumped = unsafe { raw::write(b"prof.dump\0", path.as_ptr()) };
-        dumped.map_err(|e| format!("jemalloc tells nothing: {e}"))?;
+        dumped.map_err(|e| format!("failed to dump the jemalloc heap profile: {e}"))?;
         let mut text = String::new();
         let mut file = File::from(memory);
         file.rewind().and_then(|()| file.read_to_string(&mut text)).map_err(failed)?;
-        Heap::of(&text).ok_or_else(|| "jemalloc's profile has an unknown form".to_owned())
+        Heap::of(&text).ok_or_else(|| "failed to parse the jemalloc heap profile: unknown format".to_owned())
     }
 
-    /// `heap_v2/INTERVAL`, then for each place `@ ADDRESS …` and lines of figures, of which `t*` is that of all threads:
-    /// `objects: bytes [objects: bytes]`, held and ever allocated.
+    /// Parses a jemalloc heap dump. It starts with `heap_v2/INTERVAL`. Each allocation site has a line `@ ADDRESS ...`, followed by per-thread counts. The `t*` line sums all threads as `objects: bytes [objects: bytes]`, first in use and then cumulative.
     fn of(text: &str) -> Option<Heap> {
         let (head, rest) = text.split_once('\n')?;
         let interval = head.strip_prefix("heap_v2/")?.parse().ok()?;
@@ -127,12 +124,12 @@ impl Heap {
         Heap { interval: self.interval, places: places.collect() }
     }
 
-    /// How many places of the program are known.
+    /// Returns the number of sampled allocation sites.
     pub fn places(&self) -> usize {
         self.places.len()
     }
 
-    /// The profile.
+    /// Converts the samples to a pprof profile.
     pub fn profile(&self, first: First) -> Profile {
         let types = [
             ("alloc_objects", "count"),
@@ -153,7 +150,7 @@ impl Heap {
         profile
     }
 
-    /// The same to be read, in the old form that pprof's tools know, too.
+    /// Formats the samples in the legacy text format for heap profiles, which pprof tools also read.
     pub fn text(&self) -> String {
         let sum = |amount: fn(&Place) -> Amount| {
             self.places.iter().map(amount).fold(Amount::default(), |sum, next| Amount {
@@ -164,7 +161,7 @@ impl Heap {
         let shown = |held: Amount, allocated: Amount| {
             format!("{:.0}: {:.0} [{:.0}: {:.0}]", held.objects, held.bytes, allocated.objects, allocated.bytes)
         };
-        // An interval of 1: the figures are estimates of all allocations already.
+        // Declare a sampling interval of 1, because the values are already scaled to estimate all allocations.
         let mut out =
             format!("heap profile: {} @ heap/1\n", shown(sum(|place| place.held), sum(|place| place.allocated)));
         let mut symbols = Symbols::default();
@@ -188,7 +185,7 @@ fn is_own(name: &str) -> bool {
 }
 
 impl Amount {
-    /// What samples stand for: one of `bytes / objects` bytes is taken with probability `1 - exp(-size / interval)`.
+    /// Scales sampled counts to estimated totals. An allocation of `size = bytes / objects` bytes is sampled with probability `1 - exp(-size / interval)`.
     fn of(objects: u64, bytes: u64, interval: u64) -> Amount {
         if objects == 0 || interval == 0 {
             return Amount::default();
@@ -211,9 +208,9 @@ mod tests {
         let heap = Heap::of(text).unwrap();
         assert_eq!((heap.interval, heap.places()), (524_288, 2));
         assert_eq!(heap.places[0].stack, [0x10, 0x20]);
-        // One in 1024 or so of such small ones is seen.
+        // About one in 1024 allocations of 512 bytes is sampled.
         assert!((heap.places[0].held.objects - 1024.5).abs() < 0.1, "{heap:?}");
-        // Two of 512 KiB: two thirds of them are seen.
+        // About two thirds of 512 KiB allocations are sampled, so two samples stand for about three.
         assert!((heap.places[1].held.objects - 3.16).abs() < 0.01, "{heap:?}");
         assert_eq!(Heap::of("heap profile: 1: 2 [1: 2] @ heap/1"), None);
         assert_eq!(Heap::of("heap_v2/1\n t*: 0: 0 [0: 0]\n@ x\n t*: 1: 1 [1: 1]\n"), None);

@@ -1,11 +1,10 @@
-//! Profiles of this process in the format of pprof (gzipped `profile.proto`), which `go tool pprof` and what collects
-//! profiles read.
+//! Profiles the current process in the pprof format (gzipped `profile.proto`), for `go tool pprof` and profile collectors.
 //!
-//! * [`cpu`]: where processors spend their time; sampled by a timer that interrupts whichever thread runs.
-//! * [`heap`]: who holds memory; sampled by jemalloc.
-//! * [`memory`]: how much of it there is.
-//! * [`threads`]: which threads there are. Their stacks are not looked at: nothing can stop a thread of Rust to do so.
-//! * [`symbols`]: names of functions for addresses.
+//! * [`cpu`]: CPU profiles, sampled by a timer that interrupts the running thread.
+//! * [`heap`]: heap profiles, sampled by jemalloc.
+//! * [`memory`]: allocator statistics.
+//! * [`threads`]: the list of threads. It has no stack traces, because Rust cannot pause a thread to capture one.
+//! * [`symbols`]: resolves addresses to function names.
 
 pub mod cpu;
 mod format;

@@ -1,24 +1,24 @@
-//! What the allocator holds, in its own figures.
+//! Memory statistics reported by the allocator.
 
 use tikv_jemalloc_ctl::{epoch, stats};
 
-/// Bytes.
+/// jemalloc's memory statistics, in bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memory {
-    /// In use by the program.
+    /// Bytes allocated by the program.
     pub allocated: usize,
-    /// In pages that hold some of it.
+    /// Bytes in pages that contain live allocations.
     pub active: usize,
-    /// In pages that the system will have back: free for a moment.
+    /// Bytes in unused resident pages that will be returned to the operating system.
     pub idle: usize,
-    /// The allocator's own.
+    /// Bytes used for the allocator's own metadata.
     pub metadata: usize,
 }
 
 impl Memory {
-    /// The figures of this moment; `None` if jemalloc was built without them.
+    /// Returns the current statistics, or `None` if jemalloc was built without statistics.
     pub fn now() -> Option<Memory> {
-        // What is read below stands still between two of these.
+        // jemalloc caches its statistics and refreshes them only when the epoch advances.
         epoch::advance().ok()?;
         let (active, metadata) = (stats::active::read().ok()?, stats::metadata::read().ok()?);
         let idle = stats::resident::read().ok()?.saturating_sub(active + metadata);

@@ -1,34 +1,34 @@
-//! Names of functions: out of the program's own table, and out of its debugging information where it was not stripped.
+//! Resolves addresses to function names, using the symbol table and any debug information that was not stripped.
 
 use std::collections::HashMap;
 
-/// One call of a stack.
+/// A function call in a stack trace.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Call {
     pub name: String,
-    /// Empty where it is not known.
+    /// The source file, or empty if unknown.
     pub file: String,
-    /// 0 where it is not known.
+    /// The line number, or 0 if unknown.
     pub line: u32,
 }
 
-/// What an address of a stack stands for: a call, or several that were inlined, the innermost first.
+/// The calls at one stack address, innermost first. There are several if functions were inlined.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Frame(pub Vec<Call>);
 
 impl Frame {
-    /// One that is no address.
+    /// Creates a synthetic frame that does not come from an address.
     pub fn named(name: &str, file: &str) -> Frame {
         Frame(vec![Call { name: name.to_owned(), file: file.to_owned(), line: 0 }])
     }
 }
 
-/// Looks addresses up, each once.
+/// A cache of resolved addresses.
 #[derive(Debug, Default)]
 pub struct Symbols(HashMap<usize, Frame>);
 
 impl Symbols {
-    /// What stands at an address; its number where that is not known.
+    /// Resolves `address` to a frame. An unknown address is named by its hex value.
     pub fn frame(&mut self, address: usize) -> &Frame {
         self.0.entry(address).or_insert_with(|| look_up(address))
     }
@@ -39,7 +39,7 @@ fn look_up(address: usize) -> Frame {
     backtrace::resolve(std::ptr::without_provenance_mut(address), |symbol| {
         if let Some(name) = symbol.name() {
             let file = symbol.filename().map(|file| file.display().to_string()).unwrap_or_default();
-            // The hash behind a name is the compiler's.
+            // The alternate format omits the hash that the compiler appends to symbol names.
             calls.push(Call { name: format!("{name:#}"), file, line: symbol.lineno().unwrap_or(0) });
         }
     });
@@ -49,11 +49,11 @@ fn look_up(address: usize) -> Frame {
     Frame(calls)
 }
 
-/// The function at an address; `None`: there is none.
+/// Returns the name of the function that contains `address`, if any.
 pub fn function_at(address: usize) -> Option<String> {
     let mut found = None;
     backtrace::resolve(std::ptr::without_provenance_mut(address), |symbol| {
-        // The last is the one that the others were inlined into.
+        // Keep the last symbol, which is the function that the others were inlined into.
         found = symbol.name().map(|name| format!("{name:#}"));
     });
     found
@@ -66,9 +66,9 @@ mod tests {
     #[test]
     fn functions_are_known_by_their_addresses() {
         let here = functions_are_known_by_their_addresses as fn() as usize;
-        // An address of a stack is that of the next instruction.
+        // Add 1, because the resolver expects a return address, which points after the call.
         let found = function_at(here + 1).unwrap();
-        assert!(found.ends_with("functions_are_known_by_their_addresses"), "{found}");
+        assert!(found.ends_with("addresses_resolve_to_function_names"), "{found}");
         assert_eq!(function_at(16), None);
         assert_eq!(Symbols::default().frame(16), &Frame::named("0x10", ""));
     }

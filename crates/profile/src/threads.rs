@@ -1,41 +1,41 @@
-//! The threads of this process, as the kernel knows them.
+//! Lists the threads of this process from `/proc`.
 
 use crate::format::Profile;
 use crate::symbols::Frame;
 use std::fmt::Write as _;
 use std::io;
 
-/// The kernel's clock of processor time, ticks a second: the same on all machines that Linux runs on here.
+/// Clock ticks per second of the CPU times in `/proc`. The value is the same on all supported Linux platforms.
 const TICKS: u64 = 100;
 
-/// A thread.
+/// The name, state and CPU time of a thread.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Thread {
     pub id: u32,
     pub name: String,
-    /// What it does: `running`, `sleeping`, …
+    /// The scheduler state, such as `running` or `sleeping`.
     pub state: &'static str,
-    /// Processor time, ms.
+    /// CPU time used, in milliseconds.
     pub cpu_ms: u64,
 }
 
-/// All threads, by their numbers.
+/// Returns all threads of this process, sorted by ID.
 ///
 /// # Errors
-/// `/proc` is not there.
+/// Fails if `/proc/self/task` cannot be read.
 pub fn all() -> io::Result<Vec<Thread>> {
     let mut threads = Vec::new();
     for entry in std::fs::read_dir("/proc/self/task")? {
         let name = entry?.file_name();
         let Some(id) = name.to_str().and_then(|name| name.parse().ok()) else { continue };
-        // One that has ended meanwhile is none.
+        // Skip threads that have exited since the directory was listed.
         threads.extend(std::fs::read_to_string(format!("/proc/self/task/{id}/stat")).ok().and_then(|s| of(id, &s)));
     }
     threads.sort_by_key(|thread| thread.id);
     Ok(threads)
 }
 
-/// `12 (a name) S …`: the name may have brackets of its own.
+/// Parses a `stat` line such as `12 (a name) S ...`. The name may itself contain parentheses.
 fn of(id: u32, stat: &str) -> Option<Thread> {
     let (name, rest) = stat.split_once('(')?.1.rsplit_once(')')?;
     let fields: Vec<&str> = rest.split_whitespace().collect();
@@ -43,17 +43,17 @@ fn of(id: u32, stat: &str) -> Option<Thread> {
     let state = match *fields.first()? {
         "R" => "running",
         "S" => "sleeping",
-        "D" => "waiting for a disk",
+        "D" => "disk sleep",
         "T" | "t" => "stopped",
-        "Z" | "X" => "ended",
+        "Z" | "X" => "exited",
         _ => "idle",
     };
-    // utime and stime: fields 14 and 15 of proc(5), the state being the third.
+    // `utime` and `stime` are fields 14 and 15 in proc(5), and `fields` starts at field 3.
     let cpu_ms = (ticks(11)? + ticks(12)?) * 1000 / TICKS;
     Some(Thread { id, name: name.to_owned(), state, cpu_ms })
 }
 
-/// A sample for each thread, under the name that Go has for such a profile: `goroutine`, `threadcreate`.
+/// Builds a profile with one sample per thread. `kind` is Go's name for the profile: `goroutine` or `threadcreate`.
 pub fn profile(kind: &str, threads: &[Thread]) -> Profile {
     delta(kind, &[], threads)
 }
@@ -62,7 +62,7 @@ pub fn profile(kind: &str, threads: &[Thread]) -> Profile {
 pub fn delta(kind: &str, before: &[Thread], after: &[Thread]) -> Profile {
     let mut profile = Profile::new(&[(kind, "count")])
         .with_period((kind, "count"), 1)
-        .remarking("threads of this process; their stacks are not known");
+        .remarking("threads of this process; stack traces are not available");
     for (count, threads, others) in [(1, after, before), (-1, before, after)] {
         for thread in threads.iter().filter(|thread| others.iter().all(|other| other.id != thread.id)) {
             let frame = Frame::named(&thread.name, "");
@@ -72,13 +72,13 @@ pub fn delta(kind: &str, before: &[Thread], after: &[Thread]) -> Profile {
     profile
 }
 
-/// The same to be read.
+/// Formats the list of threads as text.
 pub fn text(kind: &str, threads: &[Thread]) -> String {
     let mut out = format!("{kind} profile: total {}\n", threads.len());
     for Thread { id, name, state, cpu_ms } in threads {
         // Writing to a String can't fail.
         let _ =
-            writeln!(out, "thread {id} [{state}]: {name}, {}.{:03} s of processor time", cpu_ms / 1000, cpu_ms % 1000);
+            writeln!(out, "thread {id} [{state}]: {name}, {}.{:03} s of CPU time", cpu_ms / 1000, cpu_ms % 1000);
     }
     out
 }
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn what_the_kernel_says_is_read_or_left() {
         let stat = "7 (core) D 1 1 1 0 -1 0 0 0 0 0 150 50 0 0 20 0";
-        let core = Thread { id: 7, name: "core".into(), state: "waiting for a disk", cpu_ms: 2000 };
+        let core = Thread { id: 7, name: "core".into(), state: "disk sleep", cpu_ms: 2000 };
         assert_eq!(of(7, stat), Some(core));
         for bad in ["", "7 core D", "7 (core)", "7 (core) S 1"] {
             assert_eq!(of(7, bad), None, "{bad}");

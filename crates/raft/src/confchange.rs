@@ -1,9 +1,8 @@
-//! How a configuration becomes the next one: simply, by at most one voter, or through a joint configuration.
+//! Configuration changes: either simple changes of at most one voter, or changes through a joint configuration.
 //!
-//! etcd proposes V1 changes only, which are always simple. Joint consensus (Raft dissertation, 4.3, as etcd's raft
-//! words it in `ConfChangeV2`) is served so that the core is whole.
+//! etcd proposes only V1 changes, which are always simple. Joint consensus (Raft dissertation, section 4.3; `ConfChangeV2` in etcd-io/raft) is implemented for completeness.
 //!
-//! A change that the rules forbid is an error and changes nothing. Invariants are the [tracker's](crate::tracker).
+//! An invalid change returns an error and has no effect. The [tracker](crate::tracker) module lists the invariants.
 
 use crate::inflights::Inflights;
 use crate::progress::Progress;
@@ -14,40 +13,40 @@ use bytes::Bytes;
 use prost::Message as _;
 use std::fmt;
 
-/// How a V2 change is to be carried out.
+/// Specifies whether and how a `ConfChangeV2` uses joint consensus.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Transition {
-    /// Simply if that is possible, else jointly, leaving the joint configuration automatically.
+    /// Uses a simple change if possible, and otherwise behaves like `JointImplicit`.
     #[default]
     Auto,
-    /// Jointly, left automatically.
+    /// Enters a joint configuration and leaves it automatically.
     JointImplicit,
-    /// Jointly, left by an empty change.
+    /// Enters a joint configuration, which the application leaves by proposing an empty change.
     JointExplicit,
 }
 
-/// One member's part in a change.
+/// A change to one member, as part of a `ConfChangeV2`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Single {
-    /// What happens to the member.
+    /// Whether the member is added, removed or updated.
     pub kind: ConfChangeKind,
-    /// 0 changes nothing.
+    /// The member to change. If 0, the change is ignored.
     pub node_id: u64,
 }
 
-/// A configuration change of several members at once; without changes it leaves a joint configuration.
+/// A configuration change that may affect several members. An empty change leaves a joint configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfChangeV2 {
-    /// Whether it goes through a joint configuration.
+    /// Whether and how the change uses joint consensus.
     pub transition: Transition,
-    /// In the order in which they are carried out.
+    /// The individual changes, applied in order.
     pub changes: Vec<Single>,
-    /// The application's.
+    /// Opaque application data.
     pub context: Bytes,
 }
 
 impl ConfChangeV2 {
-    /// Bytes of an entry's data; the default is empty.
+    /// Encodes the change as the payload of a log entry. The default value encodes to zero bytes.
     pub fn encode(&self) -> Vec<u8> {
         let change = |c: &Single| pb::ConfChangeSingle {
             r#type: Some(c.kind as i32),
@@ -61,8 +60,10 @@ impl ConfChangeV2 {
         .encode_to_vec()
     }
 
+    /// Decodes a change from the payload of a log entry.
+    ///
     /// # Errors
-    /// The bytes are no change of this kind.
+    /// Fails if `bytes` is not a valid `ConfChangeV2`.
     pub fn decode(bytes: Bytes) -> Result<ConfChangeV2, Malformed> {
         let c = pb::ConfChangeV2::decode(bytes)?;
         let transition = match c.transition.unwrap_or(0) {
@@ -76,7 +77,7 @@ impl ConfChangeV2 {
         Ok(ConfChangeV2 { transition, changes, context: c.context.unwrap_or_default() })
     }
 
-    /// Whether this change takes a joint configuration, and if so, whether it is to be left automatically.
+    /// Returns `Some(auto_leave)` if this change enters a joint configuration, and `None` otherwise.
     pub fn enters_joint(&self) -> Option<bool> {
         match self.transition {
             Transition::Auto if self.changes.len() <= 1 => None,
@@ -85,7 +86,7 @@ impl ConfChangeV2 {
         }
     }
 
-    /// Whether this change leaves a joint configuration.
+    /// Returns whether this change leaves a joint configuration.
     pub fn leaves_joint(&self) -> bool {
         self.transition == Transition::Auto && self.changes.is_empty()
     }
@@ -102,14 +103,14 @@ fn kind(number: i32) -> Result<ConfChangeKind, Malformed> {
 }
 
 impl From<&ConfChange> for ConfChangeV2 {
-    /// A V1 change is one change, never joint.
+    /// Converts a V1 change to a simple V2 change of one member.
     fn from(change: &ConfChange) -> ConfChangeV2 {
         let single = Single { kind: change.kind, node_id: change.node_id };
         ConfChangeV2 { transition: Transition::Auto, changes: vec![single], context: change.context.clone() }
     }
 }
 
-/// As etcd logs it.
+/// Formats the change as it appears in etcd-io/raft's log messages.
 impl fmt::Display for ConfChangeV2 {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "transition:ConfChangeTransition{:?}", self.transition)?;
@@ -120,7 +121,7 @@ impl fmt::Display for ConfChangeV2 {
     }
 }
 
-/// Makes the next configuration from the present one; new members begin at `last_index`, probing.
+/// Computes a new configuration from the current one. Added members start in the probe state at `last_index`.
 pub struct Changer {
     config: MemberConfig,
     progress: ProgressMap,
@@ -128,11 +129,11 @@ pub struct Changer {
     last_index: u64,
 }
 
-/// The next configuration with its members' progress, or why there is none.
+/// The new configuration and its members' progress, or the reason why the change is invalid.
 pub type Changed = Result<(MemberConfig, ProgressMap), String>;
 
 impl Changer {
-    /// Begins at the configuration in force; `last_index` is that of the log.
+    /// Creates a changer for the tracker's current configuration. `last_index` is the last index of the log.
     pub fn new(tracker: &Tracker, last_index: u64) -> Changer {
         Changer {
             config: tracker.config.clone(),
@@ -142,10 +143,10 @@ impl Changer {
         }
     }
 
-    /// Carries out a change in the way it asks for.
+    /// Applies `change` as a simple change, or by entering or leaving a joint configuration, as it specifies.
     ///
     /// # Errors
-    /// The rules forbid it now.
+    /// Fails if the change is invalid for the current configuration.
     pub fn change(self, change: &ConfChangeV2) -> Changed {
         if change.leaves_joint() {
             return self.leave_joint();
@@ -156,10 +157,10 @@ impl Changer {
         }
     }
 
-    /// Changes at most one voter, at once.
+    /// Applies changes that affect at most one voter, without joint consensus.
     ///
     /// # Errors
-    /// The configuration is joint, more than one voter would change, or none would be left.
+    /// Fails if the configuration is joint, more than one voter would change, or no voter would remain.
     pub fn simple(mut self, changes: &[Single]) -> Changed {
         if self.config.is_joint() {
             return Err("can't apply simple config change in joint config".into());
@@ -175,10 +176,10 @@ impl Changer {
         self.finish()
     }
 
-    /// The present voters become the outgoing half, the changed ones the incoming half.
+    /// Enters a joint configuration: the current voters become the outgoing set, and `changes` apply to the incoming set.
     ///
     /// # Errors
-    /// The configuration is joint already, has no voters or would have none.
+    /// Fails if the configuration is already joint, has no voters, or would have none.
     pub fn enter_joint(mut self, auto_leave: bool, changes: &[Single]) -> Changed {
         if self.config.is_joint() {
             return Err("config is already joint".into());
@@ -192,10 +193,10 @@ impl Changer {
         self.finish()
     }
 
-    /// Only the incoming half stays; voters that were to become learners do.
+    /// Leaves the joint configuration: drops the outgoing voters and turns `learners_next` into learners.
     ///
     /// # Errors
-    /// The configuration is not joint.
+    /// Fails if the configuration is not joint.
     pub fn leave_joint(mut self) -> Changed {
         if !self.config.is_joint() {
             return Err("can't leave a non-joint config".into());
@@ -219,7 +220,7 @@ impl Changer {
                 ConfChangeKind::AddNode => self.make_voter(change.node_id),
                 ConfChangeKind::AddLearnerNode => self.make_learner(change.node_id),
                 ConfChangeKind::RemoveNode => self.remove(change.node_id),
-                // Carries something of the application's; to consensus it is nothing.
+                // An update only carries application data and does not affect consensus.
                 ConfChangeKind::UpdateNode => {}
             }
         }
@@ -229,7 +230,7 @@ impl Changer {
         }
     }
 
-    /// A promoted learner keeps its progress.
+    /// Adds `id` as a voter. A promoted learner keeps its progress.
     fn make_voter(&mut self, id: u64) {
         match self.progress.get_mut(&id) {
             Some(progress) => progress.is_learner = false,
@@ -240,7 +241,7 @@ impl Changer {
         self.config.voters.incoming.insert(id);
     }
 
-    /// A voter of the outgoing half stays one until the joint configuration is left.
+    /// Adds `id` as a learner or demotes it. An outgoing voter is demoted only when the joint configuration is left.
     fn make_learner(&mut self, id: u64) {
         let Some(mut progress) = self.progress.get(&id).cloned() else {
             self.begin(id, true);
@@ -269,7 +270,7 @@ impl Changer {
         }
     }
 
-    /// Counted as active, so that adding a member does not cost the leader its quorum at the next check.
+    /// Creates the progress of a new member. It starts as recently active, so that the next quorum check does not make the leader step down.
     fn begin(&mut self, id: u64, is_learner: bool) {
         let mut progress = Progress::new(self.last_index.max(1), self.inflights.clone(), is_learner);
         progress.recent_active = true;
@@ -280,22 +281,22 @@ impl Changer {
         let voters = &self.config.voters;
         for (id, progress) in &self.progress {
             let learns = self.config.learners.contains(id);
-            assert!(learns || voters.contains(*id), "progress of {id}, which is no member");
+            assert!(learns || voters.contains(*id), "{id} has progress but is not a member");
             assert_eq!(learns, progress.is_learner, "member {id} is both voter and learner");
         }
         let members = voters.ids().into_iter().chain(self.config.learners.iter().copied());
         members.for_each(|id| assert!(self.progress.contains_key(&id), "no progress for member {id}"));
         for id in &self.config.learners_next {
-            assert!(voters.outgoing.contains(*id), "{id} is to become a learner but is no outgoing voter");
+            assert!(voters.outgoing.contains(*id), "{id} is in learners_next but is not an outgoing voter");
         }
         Ok((self.config, self.progress))
     }
 }
 
-/// The configuration that a snapshot describes, with all members probing at `last_index`. `tracker` must be empty.
+/// Rebuilds the configuration described by a raft snapshot's `ConfState`, with all members probing at `last_index`. `tracker` must be empty.
 ///
 /// # Errors
-/// No configuration leads there: the bytes are not those of a conf state.
+/// Fails if `state` is not a valid configuration.
 pub(crate) fn restore(mut tracker: Tracker, last_index: u64, state: &ConfState) -> Changed {
     let with = |kind, ids: &[u64]| ids.iter().map(|id| Single { kind, node_id: *id }).collect::<Vec<_>>();
     let mut incoming = with(ConfChangeKind::RemoveNode, &state.voters_outgoing);

@@ -1,66 +1,64 @@
-//! What goes in and comes out beside messages: settings, refusals, and what is to be done.
+//! Public types of the raft interface: settings, errors, status and `Ready`.
 
 use crate::logging::LogLevel;
 use api::raft::{Entry, HardState, Message, Snapshot};
 use bytes::Bytes;
 
-/// Addressee of `MsgStorageAppend`, and the sender of its completion.
+/// Reserved ID of the local append thread, which receives `MsgStorageAppend` and sends its response.
 pub const LOCAL_APPEND_THREAD: u64 = u64::MAX;
-/// Addressee of `MsgStorageApply`, and the sender of its completion.
+/// Reserved ID of the local apply thread, which receives `MsgStorageApply` and sends its response.
 pub const LOCAL_APPLY_THREAD: u64 = u64::MAX - 1;
 
-/// How a linearizable read is confirmed.
+/// How a leader confirms its leadership before serving a linearizable read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadOnlyOption {
-    /// A quorum answers a heartbeat sent after the read arrived (Raft dissertation, 6.4).
+    /// Waits for a quorum to acknowledge a heartbeat sent after the read arrived (Raft dissertation, section 6.4).
     #[default]
     Safe,
-    /// The leader's lease suffices; needs `check_quorum` and clocks that drift little. etcd doesn't use it.
+    /// Relies on the leader lease. Requires `check_quorum` and bounded clock drift. etcd does not use this option.
     LeaseBased,
 }
 
-/// How a node behaves. Ticks are the caller's. [`Config::default`] has etcd's settings.
+/// Settings of a raft node. The caller defines the duration of a tick. [`Config::default`] returns etcd's settings.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// This node; neither 0 nor one of the local threads' ids.
+    /// ID of this node. Must not be 0 or the ID of a local storage thread.
     pub id: u64,
-    /// Ticks without a leader before standing for election; drawn from `[n, 2n)`.
+    /// Minimum number of ticks without contact from a leader before campaigning. The actual timeout is random in `[n, 2n)`.
     pub election_tick: usize,
-    /// Ticks between two heartbeats of a leader.
+    /// Number of ticks between a leader's heartbeats.
     pub heartbeat_tick: usize,
-    /// Index up to which entries are applied already.
+    /// Index of the last entry that the application has already applied.
     pub applied: u64,
-    /// Index up to which entries are known to be committed, whatever commit index was stored: the state machine has kept what
-    /// they did. 0: nothing is known.
+    /// Index known to be committed regardless of the stored commit index, because the state machine has persisted its effects. 0 if unknown.
     pub committed: u64,
-    /// Bytes of entries in one message to a peer; one entry always goes.
+    /// Maximum total size of the entries in one message, in bytes. A single entry may exceed it.
     pub max_size_per_msg: u64,
-    /// Seeds the randomised election timeout.
+    /// Seed for the randomized election timeout.
     pub seed: u64,
-    /// Hands out `MsgStorageAppend` and `MsgStorageApply`. Otherwise [`Ready`] carries the work itself and
-    /// [`crate::RawNode::advance`] says that it is done.
+    /// Whether storage work is issued as `MsgStorageAppend` and `MsgStorageApply` messages. If false, [`Ready`] contains the work directly and the caller reports completion with [`crate::RawNode::advance`].
     pub async_storage_writes: bool,
-    /// Asks for votes without a new term first, so that a node returning from a partition disturbs nobody.
+    /// Enables PreVote: a node checks that it could win before incrementing its term, so that rejoining after a partition does not disrupt the cluster.
     pub pre_vote: bool,
-    /// A leader without a quorum of active followers steps down; followers of a live leader ignore votes.
+    /// Whether a leader steps down when no quorum is active, and followers ignore vote requests while their leader is active.
     pub check_quorum: bool,
-    /// How reads are confirmed.
+    /// How the leader confirms linearizable reads.
     pub read_only: ReadOnlyOption,
-    /// Bytes of entries handed to apply and not applied yet; 0: as `max_size_per_msg`.
+    /// Maximum total size of the entries being applied at one time, in bytes. If 0, `max_size_per_msg` is used.
     pub max_committed_size_per_ready: u64,
-    /// Bytes of proposals not committed yet, past which a leader drops more; 0: no limit.
+    /// Maximum total size of uncommitted proposals, in bytes, or 0 for no limit. The leader drops proposals beyond it.
     pub max_uncommitted_size: u64,
-    /// `MsgApp`s with entries on their way to one follower.
+    /// Maximum number of non-empty `MsgApp` messages in flight to one follower.
     pub max_inflight_msgs: usize,
-    /// Bytes of entries on their way to one follower; 0: no limit.
+    /// Maximum total size of the entries in flight to one follower, in bytes, or 0 for no limit.
     pub max_inflight_bytes: u64,
-    /// A leader that applies its own removal or demotion steps down at once.
+    /// Whether a leader steps down as soon as it applies its own removal or demotion.
     pub step_down_on_removal: bool,
-    /// A follower refuses proposals instead of sending them to its leader.
+    /// Whether a follower drops proposals instead of forwarding them to the leader.
     pub disable_proposal_forwarding: bool,
-    /// Appends conf changes even if one is unapplied.
+    /// Whether to append a conf change without checking it, even if an earlier one is not yet applied.
     pub disable_conf_change_validation: bool,
-    /// Least weighty lines to keep for [`crate::RawNode::take_logs`]; `None`: none.
+    /// Minimum level of the log lines buffered for [`crate::RawNode::take_logs`]. `None` disables logging.
     pub log_level: Option<LogLevel>,
 }
 
@@ -93,13 +91,13 @@ impl Default for Config {
 impl Config {
     pub(crate) fn validate(&self) -> Result<(), String> {
         let fault = if self.id == 0 || self.id >= LOCAL_APPLY_THREAD {
-            "the id must be neither 0 nor that of a local thread"
+            "id must not be 0 or the ID of a local storage thread"
         } else if self.heartbeat_tick == 0 || self.election_tick <= self.heartbeat_tick {
-            "the heartbeat tick must be above 0 and the election tick must exceed it"
+            "heartbeat tick must be greater than 0, and election tick must be greater than heartbeat tick"
         } else if self.max_inflight_msgs == 0 {
-            "at least one message must be allowed in flight"
+            "max inflight messages must be greater than 0"
         } else if self.read_only == ReadOnlyOption::LeaseBased && !self.check_quorum {
-            "lease-based reads need check_quorum"
+            "check_quorum must be enabled for lease-based reads"
         } else {
             return Ok(());
         };
@@ -114,17 +112,16 @@ impl Config {
     }
 }
 
-/// Why a call was refused. A refusal changes nothing.
+/// The reason why a proposal or message was rejected. The node's state is unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// No leader, or this node may not propose now, or too much is uncommitted.
+    /// There is no leader, this node cannot accept proposals now, or the limit on uncommitted bytes was reached.
     ProposalDropped,
-    /// A response of a node that is no member.
+    /// A response came from a node that is not in the configuration.
     PeerNotFound,
-    /// A kind of message that a node only sends itself.
+    /// A message type reserved for local use arrived from outside.
     LocalMessage,
-    /// A message that no correct peer or driver sends: not for this node, with gaps between its entries, or
-    /// lacking what its kind needs.
+    /// The message is invalid: it is addressed to another node, has gaps between its entries, or lacks a required field.
     Malformed,
 }
 
@@ -141,73 +138,72 @@ impl std::fmt::Display for Error {
 
 impl std::error::Error for Error {}
 
-/// What a node is in its term.
+/// The role of a node in its current term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Role {
     #[default]
-    /// Follows a leader, or waits for one.
+    /// Replicates a leader's log, or waits for a leader to be elected.
     Follower,
-    /// Asks whether it would win an election, in its old term.
+    /// Collects pre-votes without having incremented its term.
     PreCandidate,
-    /// Asks for votes in a term that it began.
+    /// Has incremented its term and collects votes.
     Candidate,
-    /// The one leader of its term.
+    /// Has won the election for the current term.
     Leader,
 }
 
-/// What need not be durable: who leads, and what this node is.
+/// Volatile node state, which does not need to be persisted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SoftState {
-    /// 0 when none is known.
+    /// ID of the current leader, or 0 if unknown.
     pub leader: u64,
-    /// What it is.
+    /// The role of this node.
     pub role: Role,
 }
 
-/// A read-index request that was confirmed: it may be served once `index` is applied.
+/// A confirmed ReadIndex request. The read may be served once `index` is applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadState {
-    /// What must be applied before the read is served.
+    /// Log index that must be applied before the read is served.
     pub index: u64,
-    /// The caller's context.
+    /// The context that the caller passed to `RawNode::read_index`.
     pub request_ctx: Bytes,
 }
 
-/// What is to be done.
+/// A batch of work for the application: messages to send, state to persist and entries to apply.
 ///
-/// With asynchronous storage writes, entries, hard state, snapshot and committed entries stand in the storage
-/// messages only; with synchronous ones they stand here, and must be durable before `messages` leave.
+/// With asynchronous storage writes, entries, hard state, raft snapshot and committed entries appear only in storage messages. With synchronous writes they are fields of this struct, and the state must be durable before `messages` are sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ready {
-    /// Present when it changed.
+    /// The new soft state, if it changed.
     pub soft_state: Option<SoftState>,
-    /// Reads that were confirmed.
+    /// Confirmed ReadIndex requests.
     pub read_states: Vec<ReadState>,
-    /// To be delivered to whom they are addressed; some to the local threads.
+    /// Messages to deliver to peers or to the local storage threads.
     pub messages: Vec<Message>,
-    /// Synchronous only. Empty when it did not change.
+    /// Hard state to persist, or empty if unchanged. Used only with synchronous storage writes.
     pub hard_state: HardState,
-    /// Synchronous only: to be stored.
+    /// Entries to persist. Used only with synchronous storage writes.
     pub entries: Vec<Entry>,
-    /// Synchronous only: to be stored in place of the whole log.
+    /// Raft snapshot to persist in place of the whole log. Used only with synchronous storage writes.
     pub snapshot: Option<Snapshot>,
-    /// Synchronous only: to be applied, once `entries` are durable.
+    /// Entries to apply once `entries` are durable. Used only with synchronous storage writes.
     pub committed_entries: Vec<Entry>,
-    /// Whether what is to be stored must be durable before the messages that rest on it leave.
+    /// Whether the writes must be synced to disk before the messages that depend on them are sent.
     pub must_sync: bool,
 }
 
-/// Where a node stands, cheaply.
+/// A summary of a node's state that is cheap to obtain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BasicStatus {
-    /// Term, vote and commit index, durable or not.
+    /// Current term, vote and commit index, which may not be durable yet.
     pub hard_state: HardState,
-    /// Index up to which entries are applied.
+    /// Index of the last applied entry.
     pub applied: u64,
-    /// 0 when none is known.
+    /// ID of the current leader, or 0 if unknown.
     pub leader: u64,
-    /// What it is.
+    /// The role of this node.
     pub role: Role,
-    /// Whom leadership is being handed to; 0 for nobody.
+    /// Target of the leadership transfer in progress, or 0 if there is none.
     pub transferee: u64,
 }

@@ -1,7 +1,6 @@
-//! Elections: standing for one, voting in one, winning or losing it.
+//! Leader election: campaigning, voting and counting votes.
 //!
-//! With pre-vote a node first asks, in its old term, whether it would win; only then it begins a new term. One's
-//! own vote counts like any other's: when it is durable.
+//! With PreVote, a node increments its term only after a quorum indicates that it would win. A candidate's own vote, like any other, counts only once it is durable.
 
 use crate::config::{Error, Role};
 use crate::logging::note;
@@ -11,27 +10,26 @@ use crate::step::CAMPAIGN_TRANSFER;
 use api::raft::{Entry, EntryKind, Message, MessageType};
 use bytes::Bytes;
 
-/// Bytes of log looked through at once for conf changes.
+/// Batch size, in bytes, for scanning the log for unapplied conf changes.
 const SCAN_BYTES: u64 = 1 << 20;
 
-/// How a node comes to stand for election.
+/// The kind of election that a node starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Campaign {
-    /// Asks whether it would win.
+    /// The PreVote phase, which checks whether the node could win.
     PreVote,
     Vote,
-    /// Its leader told it to: followers vote despite their leader's lease.
+    /// An election requested by the leader to transfer leadership. Followers vote even within the leader lease.
     Transfer,
 }
 
 impl Raft {
-    /// Stands for election in the way that is configured.
+    /// Starts an election, with a PreVote phase if that is enabled.
     pub fn hup(&mut self) {
         self.stand(if self.config.pre_vote { Campaign::PreVote } else { Campaign::Vote });
     }
 
-    /// Stands for election unless it leads, may not lead, or has committed conf changes that are not applied: it
-    /// would count by an old configuration.
+    /// Starts an election unless this node is the leader, is not promotable, or has committed but unapplied conf changes. In the last case it would count votes with an outdated configuration.
     pub fn stand(&mut self, campaign: Campaign) {
         if self.role == Role::Leader {
             note!(self.logs, Debug, "{:x} ignoring MsgHup because already leader", self.id);
@@ -95,7 +93,7 @@ impl Raft {
         }
     }
 
-    /// Neither term nor vote change: nothing is promised yet.
+    /// Enters the pre-candidate role, leaving the term and vote unchanged.
     fn become_pre_candidate(&mut self) {
         assert!(self.role != Role::Leader, "a leader can't become a candidate");
         self.tracker.reset_votes();
@@ -113,7 +111,7 @@ impl Raft {
     }
 
     fn become_leader(&mut self) {
-        assert!(self.role == Role::Candidate, "only a candidate becomes leader");
+        assert!(self.role == Role::Candidate, "only a candidate can become leader");
         self.reset(self.term);
         self.leader = self.id;
         self.role = Role::Leader;
@@ -121,15 +119,15 @@ impl Raft {
             own.become_replicate();
             own.recent_active = true;
         }
-        // Some entry of an older term may be a conf change that is not applied yet.
+        // Conservatively assume that any existing entry may be an unapplied conf change.
         self.pending_conf_index = self.log.last_index();
-        assert!(self.append(vec![Entry::default()]), "an empty entry is never too much");
+        assert!(self.append(vec![Entry::default()]), "empty entry was dropped");
         note!(self.logs, Info, "{:x} became leader at term {}", self.id, self.term);
     }
 
-    /// A request for a vote or a pre-vote of at least this term.
+    /// Handles a `MsgVote` or `MsgPreVote` whose term is at least the current term.
     ///
-    /// Learners vote when asked: the candidate may know of their promotion before they do.
+    /// Learners also vote, because the candidate may learn of their promotion before they do.
     pub fn vote_on(&mut self, m: &Message) {
         let (pre, answer) = match m.kind {
             MessageType::MsgPreVote => (true, MessageType::MsgPreVoteResp),
@@ -153,7 +151,7 @@ impl Raft {
             m.index,
             self.term
         );
-        // A grant carries the candidate's term, which for a pre-vote is not ours; a rejection our own.
+        // A granted vote carries the request's term, which for a pre-vote differs from the local term. A rejection carries the local term.
         let term = if granted { m.term } else { self.term };
         self.send(Message { kind: answer, to: m.from, term, reject: !granted, ..Message::default() });
         if granted && !pre {
@@ -170,7 +168,7 @@ impl Raft {
                 note!(self.logs, Info, "{:x} no leader at term {}; dropping proposal", self.id, self.term);
                 return Err(Error::ProposalDropped);
             }
-            // Somebody leads this term.
+            // Another node has already won this term.
             T::MsgApp | T::MsgHeartbeat | T::MsgSnap => {
                 self.become_follower(m.term, m.from);
                 return self.step_follower(m);
@@ -206,14 +204,13 @@ impl Raft {
         note!(self.logs, Info, "{:x} has received {granted} {name} votes and {rejected} vote rejections", self.id);
         match result {
             VoteResult::Won if self.role == Role::PreCandidate => self.campaign(Campaign::Vote),
-            // The others alone may be a quorum. But if this node crashed before its term and vote are durable, it could
-            // win the same term twice, with two logs: it leads only once they are.
+            // The other votes alone may form a quorum, but wait until this node's own term and vote are durable. Otherwise it could crash and win the same term again with a different log.
             VoteResult::Won if !self.tracker.has_voted(self.id) => {}
             VoteResult::Won => {
                 self.become_leader();
                 self.broadcast_append();
             }
-            // The answer to a pre-vote carries the term asked for, which must not become ours.
+            // Keep the current term, because a pre-vote response may carry the proposed future term.
             VoteResult::Lost => self.become_follower(self.term, 0),
             VoteResult::Pending => {}
         }

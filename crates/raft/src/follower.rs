@@ -1,6 +1,6 @@
-//! What a follower does: takes its leader's entries, commits and snapshots, and passes requests on to it.
+//! Follower behavior: accepts entries, commit indexes and raft snapshots from the leader, and forwards requests to it.
 //!
-//! An acknowledgement promises durability: it waits for the append that makes it true.
+//! An acknowledgment guarantees durability, so it is sent only after the corresponding append completes.
 
 use crate::confchange;
 use crate::config::{Error, ReadOnlyOption, ReadState, Role};
@@ -35,7 +35,7 @@ impl Raft {
                     self.term,
                     m.from
                 );
-                // At once and without a pre-vote: the leader chose this.
+                // Skip PreVote, because the leader itself requested this election.
                 self.stand(Campaign::Transfer);
             }
             T::MsgReadIndexResp => {
@@ -75,13 +75,13 @@ impl Raft {
         self.send(Message { to: self.leader, ..m });
     }
 
-    /// Forgets who leads, so that it may vote for another at once; the election timer goes on.
+    /// Makes a follower forget its leader, so that it can vote for another node immediately. The election timer is not reset.
     pub fn forget_leader(&mut self) {
         if self.role != Role::Follower {
             return;
         }
         if self.config.read_only == ReadOnlyOption::LeaseBased {
-            // The leader's lease rests on its followers' loyalty.
+            // Lease-based reads are safe only if followers do not vote during the leader lease.
             note!(self.logs, Error, "ignoring MsgForgetLeader due to ReadOnlyLeaseBased");
         } else if self.leader != 0 {
             note!(self.logs, Info, "{:x} forgetting leader {:x} at term {}", self.id, self.leader, self.term);
@@ -94,13 +94,13 @@ impl Raft {
     }
 
     fn handle_append(&mut self, m: Message) {
-        // What is committed agrees with any leader's log: no need to look.
+        // Committed entries match every leader's log, so acknowledge them without comparing.
         if m.index < self.log.committed {
             self.acknowledge(m.from, self.log.committed);
             return;
         }
         if let Some(last_new) = self.log.maybe_append(m.index, m.log_term, m.entries, &mut self.logs) {
-            // Behind what this message vouches for there may be entries of another leader.
+            // Commit only up to `last_new`, because later local entries may come from a different leader.
             self.log.commit_to(m.commit.min(last_new));
             self.acknowledge(m.from, last_new);
             return;
@@ -116,7 +116,7 @@ impl Raft {
             m.index,
             m.from
         );
-        // Up to the hint the logs may agree: whole terms that can't are skipped.
+        // Send the highest index at which the logs may match as a hint, so that the leader can skip whole conflicting terms.
         let last = m.index.min(self.log.last_index());
         let (reject_hint, log_term) = self.log.find_conflict_by_term(last, m.log_term);
         self.send(Message {
@@ -134,8 +134,7 @@ impl Raft {
         if m.commit <= self.log.last_index() {
             self.log.commit_to(m.commit);
         } else {
-            // The leader believes that this node has entries which it hasn't: it came back without its log. It must
-            // not commit what it has instead, nor die by a message.
+            // The leader believes that this node has entries that it lacks, so the node must have lost its log. Only log an error: committing the local entries would be unsafe, and a message must not cause a panic.
             note!(
                 self.logs,
                 Error,
@@ -164,8 +163,7 @@ impl Raft {
         self.acknowledge(m.from, known);
     }
 
-    /// Puts the snapshot in the log's place, unless it brings nothing or its configuration is not one that this
-    /// node is in.
+    /// Replaces the log and configuration with a raft snapshot. Returns false if the log already covers the snapshot, or its configuration is invalid or excludes this node.
     fn restore(&mut self, snapshot: Snapshot) -> bool {
         let (index, term) = (snapshot.metadata.index, snapshot.metadata.term);
         if index <= self.log.committed {

@@ -1,30 +1,31 @@
-//! A window over the `MsgApp`s that are on their way to one follower.
+//! Flow control: a sliding window of the `MsgApp` messages in flight to one follower.
 //!
-//! Invariants: last indexes ascend; the window never holds more than its limit of messages, and of bytes it
-//! exceeds its limit by at most one message.
+//! Messages are ordered by last index. The window never exceeds its message limit, and exceeds its byte limit by at most one message.
 
 use std::collections::VecDeque;
 
-/// Messages sent and not acknowledged: each one's last index and bytes.
+/// The last index and size of each unacknowledged `MsgApp` sent to a follower.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Inflights {
     messages_max: usize,
-    /// 0: no limit.
+    /// Maximum total size of messages in flight, in bytes, or 0 for no limit.
     bytes_max: u64,
     bytes: u64,
     window: VecDeque<(u64, u64)>,
 }
 
 impl Inflights {
-    /// An empty window; `bytes_max` 0 is no limit.
+    /// Creates an empty window. A `bytes_max` of 0 means no size limit.
     pub fn new(messages_max: usize, bytes_max: u64) -> Inflights {
         Inflights { messages_max, bytes_max, bytes: 0, window: VecDeque::new() }
     }
 
+    /// Records a sent message.
+    ///
     /// # Panics
-    /// If the window is full: the sender must have stopped.
+    /// Panics if the window is full. The caller must check `is_full` first.
     pub fn add(&mut self, last_index: u64, bytes: u64) {
-        assert!(!self.is_full(), "a message was sent past the window of {} messages", self.messages_max);
+        assert!(!self.is_full(), "cannot add to a full inflight window (limit {} messages)", self.messages_max);
         self.window.push_back((last_index, bytes));
         self.bytes += bytes;
     }
@@ -39,22 +40,22 @@ impl Inflights {
         }
     }
 
-    /// Whether nothing more may be sent.
+    /// Returns whether the message or byte limit has been reached.
     pub fn is_full(&self) -> bool {
         self.window.len() >= self.messages_max || (self.bytes_max != 0 && self.bytes >= self.bytes_max)
     }
 
-    /// Messages on their way.
+    /// Returns the number of messages in flight.
     pub fn len(&self) -> usize {
         self.window.len()
     }
 
-    /// Whether everything was acknowledged.
+    /// Returns whether no messages are in flight.
     pub fn is_empty(&self) -> bool {
         self.window.is_empty()
     }
 
-    /// Forgets all messages.
+    /// Removes all messages from the window.
     pub fn reset(&mut self) {
         self.window.clear();
         self.bytes = 0;

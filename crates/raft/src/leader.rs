@@ -1,6 +1,6 @@
-//! What a leader does: takes proposals and reads, keeps its quorum, hands leadership over.
+//! Leader behavior: proposals, ReadIndex, quorum checks and leadership transfer.
 //!
-//! How entries reach the followers is in [`crate::replication`].
+//! Log replication is in [`crate::replication`].
 
 use crate::confchange::ConfChangeV2;
 use crate::config::{Error, ReadOnlyOption, ReadState, Role};
@@ -29,13 +29,13 @@ impl Raft {
                     _ => self.transfer_to(m.from),
                 }
             }
-            // There is one leader a term: none of the rest can be for it.
+            // Each term has only one leader, so the remaining message types do not apply to it.
             _ => {}
         }
         Ok(())
     }
 
-    /// Steps down unless a quorum was heard of since the last check.
+    /// Steps down unless a quorum has been active since the last check.
     pub fn check_quorum(&mut self) {
         if !self.tracker.quorum_active() {
             note!(self.logs, Warn, "{:x} stepped down to follower since quorum is not active", self.id);
@@ -49,10 +49,10 @@ impl Raft {
         }
     }
 
-    /// Appends proposals and sends them out.
+    /// Appends proposed entries to the log and replicates them.
     pub fn propose(&mut self, mut entries: Vec<Entry>) -> Result<(), Error> {
         if !self.tracker.progress.contains_key(&self.id) {
-            // Removed while it led: what it appends might never be committed.
+            // This leader has been removed from the cluster, so new entries might never commit.
             return Err(Error::ProposalDropped);
         }
         if self.transferee != 0 {
@@ -78,8 +78,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Conf changes that must not be appended now become empty entries. Bytes that no member could apply are refused
-    /// along with everything beside them.
+    /// Replaces conf changes that are not allowed now with empty entries. Rejects the whole batch if a conf change cannot be decoded.
     fn admit_conf_changes(&mut self, entries: &mut [Entry]) -> Result<(), Error> {
         let changes: Vec<_> = entries.iter().map(conf_change).collect::<Result<_, _>>()?;
         for (index, (entry, change)) in (self.log.last_index() + 1..).zip(entries.iter_mut().zip(changes)) {
@@ -101,9 +100,9 @@ impl Raft {
         Ok(())
     }
 
-    /// Why a conf change must not be appended now.
+    /// Returns the reason why `change` cannot be appended now, if any.
     ///
-    /// It is decided against the configuration that is applied, so only one change may be under way.
+    /// Only one change may be pending at a time, because each is validated against the applied configuration.
     fn conf_change_fault(&self, change: &ConfChangeV2) -> Option<String> {
         let joint = self.tracker.config.is_joint();
         if self.pending_conf_index > self.log.applied {
@@ -117,7 +116,7 @@ impl Raft {
         }
     }
 
-    /// Leaves a joint configuration that is to be left automatically, once it is applied.
+    /// Proposes to leave the joint configuration if it has `auto_leave` set and has been applied.
     pub fn maybe_leave_joint(&mut self) {
         let due = self.tracker.config.auto_leave && self.log.applied >= self.pending_conf_index;
         if !due || self.role != Role::Leader {
@@ -131,7 +130,7 @@ impl Raft {
                 "initiating automatic transition out of joint configuration {}",
                 self.tracker.config
             ),
-            // Tried again when the next entry is applied.
+            // The proposal is retried when the next entry is applied.
             Err(e) => note!(
                 self.logs,
                 Debug,
@@ -147,10 +146,9 @@ impl Raft {
         }
     }
 
-    /// Takes a read; says whether a quorum must confirm it.
+    /// Handles a ReadIndex request, and returns whether a heartbeat round is needed to confirm it.
     ///
-    /// Before its first commit of the term a leader may not know all that is committed: reads wait for it. That
-    /// holds for the only voter too, since what it knew before a restart may have been behind.
+    /// Reads wait until the leader has committed an entry in its term, because its commit index may be stale until then. This also applies to a sole voter, which may have restarted with an outdated commit index.
     fn take_read(&mut self, m: Message) -> bool {
         if !self.committed_in_term() && !failpoint::mutant!("readBeforeFirstCommit") {
             if self.early_reads.len() < READS_WAITING_MAX {
@@ -158,7 +156,7 @@ impl Raft {
             }
             return false;
         }
-        // A leader that was removed does not decide alone, even if one voter is left.
+        // A removed leader still needs confirmation, even if only one voter remains.
         let alone = self.tracker.decides_alone(self.id) || failpoint::mutant!("readWithoutQuorum");
         if alone || self.config.read_only == ReadOnlyOption::LeaseBased {
             self.answer_read(self.log.committed, m);
@@ -167,7 +165,7 @@ impl Raft {
         self.read_only.add(self.id, self.log.committed, m)
     }
 
-    /// One round of heartbeats is for all of them: many may have waited.
+    /// Handles the reads that waited for the first commit of the term, confirming them all with one heartbeat round.
     pub fn release_early_reads(&mut self) {
         let mut unconfirmed = false;
         for m in std::mem::take(&mut self.early_reads) {
@@ -178,7 +176,7 @@ impl Raft {
         }
     }
 
-    /// Answers whoever asked: this node's owner, or a follower.
+    /// Returns the read index to the requester, which is either the local application or a follower.
     fn answer_read(&mut self, index: u64, request: Message) {
         if request.from == 0 || request.from == self.id {
             let request_ctx = request.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
@@ -198,7 +196,7 @@ impl Raft {
 
     fn send_heartbeat(&mut self, to: u64, context: Bytes) {
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return };
-        // Beyond its match the follower may hold other entries, which it must not commit.
+        // Cap the commit index at the match index, because the follower's later entries may conflict with the leader's.
         let commit = progress.match_index.min(self.log.committed);
         progress.sent_commit = commit;
         self.send(Message { kind: MessageType::MsgHeartbeat, to, commit, context, ..Message::default() });
@@ -209,7 +207,7 @@ impl Raft {
         if let Some(progress) = self.tracker.progress.get_mut(&m.from) {
             progress.recent_active = true;
             progress.paused = false;
-            // A message may have been lost: the follower gets another one, an empty one if its window is full.
+            // Send another append in case one was lost. It is empty if the inflight window is full.
             if progress.match_index < last || progress.state == crate::progress::ProgressState::Probe {
                 self.send_append(m.from);
             }
@@ -222,8 +220,7 @@ impl Raft {
         }
     }
 
-    /// Hands leadership to `to`, as soon as its log is as long as ours; until then, and at most for an election
-    /// timeout, proposals are dropped.
+    /// Transfers leadership to `to` once its log has caught up. Proposals are dropped during the transfer, for at most one election timeout.
     fn transfer_to(&mut self, to: u64) {
         let Some(progress) = self.tracker.progress.get(&to) else { return };
         if progress.is_learner {
@@ -273,7 +270,7 @@ impl Raft {
     }
 }
 
-/// The change that an entry carries, in its general form.
+/// Decodes the entry's conf change as a `ConfChangeV2`. Returns `None` for a normal entry.
 fn conf_change(entry: &Entry) -> Result<Option<ConfChangeV2>, Error> {
     let decoded = match entry.kind {
         EntryKind::Normal => return Ok(None),

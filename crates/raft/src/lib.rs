@@ -1,37 +1,32 @@
-//! The consensus core: a state machine without IO, clock or randomness of its own.
+//! The Raft consensus algorithm, as a deterministic state machine without I/O or a clock.
 //!
-//! It keeps the behaviour, the messages and the log lines of etcd's raft v3.7, and replays its interaction
-//! transcripts (`tests/interaction`). Input goes in by the methods of [`RawNode`]; [`RawNode::ready`] hands out what
-//! is to be done. Storage writes are asynchronous as in etcd's raft: `MsgStorageAppend` and `MsgStorageApply` carry
-//! the responses that rest on them. Synchronous [`Ready`]s, with [`RawNode::advance`], are served too.
+//! It matches the behavior, messages and log output of etcd-io/raft v3.7, and passes that project's interaction tests (`tests/interaction`). The application feeds inputs to a [`RawNode`] and collects the resulting work with [`RawNode::ready`]. By default storage writes are asynchronous: `MsgStorageAppend` and `MsgStorageApply` carry the responses to deliver once the work is done. Synchronous handling of [`Ready`] with [`RawNode::advance`] is also supported.
 //!
-//! | module | what it is about |
+//! | Modules | Contents |
 //! |---|---|
-//! | `raw_node` · `config` · `logging` | the owner's side: inputs, [`Ready`], settings, log lines |
-//! | `state` · `step` | one participant's state; which rule a message falls under |
-//! | `election` · `follower` · `leader` · `replication` · `membership` | what each role does |
-//! | `log` · `unstable` · `storage` | the log and how far it is durable, committed, applied |
-//! | [`tracker`] · [`progress`] · `inflights` · [`quorum`] · [`confchange`] · `read_only` | members, majorities, reads |
+//! | `raw_node`, `config`, `logging` | the application interface: inputs, [`Ready`], settings, log output |
+//! | `state`, `step` | node state and message dispatch |
+//! | `election`, `follower`, `leader`, `replication`, `membership` | the behavior of each role |
+//! | `log`, `unstable`, `storage` | the log and its durable, committed and applied indexes |
+//! | [`tracker`], [`progress`], `inflights` | replication progress and flow control |
+//! | [`quorum`], [`confchange`], `read_only` | quorums, configuration changes, ReadIndex |
 //!
-//! Invariants:
-//! * One leader a term; a node votes once a term. A vote, and an acknowledgement of entries, counts and leaves only
-//!   when it is durable — a node's own too.
-//! * A node leads a term only once its own vote of that term is durable, and asks for votes only with a durable log.
-//! * A leader commits only entries of its own term by counting (Raft paper, 5.4.2). What is committed never changes.
-//! * With asynchronous storage writes, an entry is handed to apply only when it is committed **and** durable here.
-//! * A completion of an older term does not count for entries, which may have been replaced since.
-//! * A broken invariant is an assertion. A message never breaks one: what no correct peer sends is refused by
-//!   [`RawNode::step`] or ignored.
+//! # Invariants
 //!
-//! Deliberate differences from etcd's raft:
-//! * With asynchronous storage etcd's candidate may win by the others' votes, and with entries, that a crash takes
-//!   from it; it then wins the same term once more with another log (seeds found it). Ours waits for its own disk.
-//! * A read at the only voter waits, too, for the first commit of the term; a leader that was removed is never "the
-//!   only voter".
-//! * What would make etcd's raft panic when it comes from a peer (a commit index past the log, a malformed conf
-//!   change, a read without context) is refused.
+//! * Each term has at most one leader, and a node votes at most once per term. Votes and append acknowledgments, including a node's own, are sent and counted only once they are durable.
+//! * A node becomes leader only after its own vote is durable, and requests votes only when its log is durable.
+//! * A leader commits by counting replicas only for entries of its own term (Raft paper, section 5.4.2). Committed entries never change.
+//! * With asynchronous storage writes, an entry is applied only when it is committed **and** locally durable.
+//! * A storage response from an older term does not mark entries as durable, because they may have been replaced.
+//! * Invariants are asserted, but no message can violate one: [`RawNode::step`] rejects or ignores invalid messages.
 //!
-//! Entries are all in memory; a follower that needs older ones gets a snapshot.
+//! # Differences from etcd-io/raft
+//!
+//! * A candidate waits for its own disk. With asynchronous storage writes, an etcd-io/raft candidate can win before its vote and entries are durable, crash, and win the same term again with a different log. Simulation found this case.
+//! * Even a sole voter delays reads until its first commit of the term, and a removed leader never counts as the sole voter.
+//! * Peer messages that make etcd-io/raft panic are rejected: a commit index beyond the log, a malformed conf change, or a read without a context.
+//!
+//! All uncompacted entries are kept in memory. A follower that needs older entries is sent a raft snapshot.
 
 pub mod confchange;
 mod config;

@@ -1,11 +1,9 @@
-//! The log: stable entries in storage, unstable ones behind them, and how far they are committed and applied.
+//! The raft log: stable entries in storage, followed by unstable entries, with the commit and applied indexes.
 //!
 //! ```text
 //!  first ── storage ── unstable ── last       applied ≤ applying ≤ committed ≤ last
 //! ```
-//! Invariants: what is committed never changes. With asynchronous storage writes an entry is applied only when it
-//! is committed **and** durable here. Bytes handed to apply and not applied yet stay within a limit, but for one
-//! entry.
+//! Committed entries never change. With asynchronous storage writes, an entry is applied only when it is committed **and** locally durable. The total size of the entries being applied exceeds its limit by at most one entry.
 
 use crate::MemoryStorage;
 use crate::logging::{Logs, note};
@@ -13,17 +11,17 @@ use crate::unstable::Unstable;
 use api::raft::{Entry, Snapshot};
 use std::collections::VecDeque;
 
-/// A part handed out to be applied.
+/// A batch of entries that the application is applying.
 #[derive(Debug)]
 struct Applying {
     last_index: u64,
-    /// Of encoded entries, for the limit of what is being applied.
+    /// Encoded size of the entries, which counts toward `applying_bytes_max`.
     bytes: u64,
-    /// Of their data, for the limit of what is proposed and uncommitted.
+    /// Size of the entries' data, which counts toward the limit on uncommitted proposals.
     payload: u64,
 }
 
-/// See the module's page.
+/// The raft log, which combines stable storage with the unstable tail.
 #[derive(Debug)]
 pub(crate) struct Log {
     pub storage: MemoryStorage,
@@ -34,17 +32,17 @@ pub(crate) struct Log {
     in_apply: VecDeque<Applying>,
     applying_bytes: u64,
     applying_bytes_max: u64,
-    /// Whether apply has enough to do; until something is applied nothing more is handed out.
+    /// Whether the apply limit was reached. No more entries are returned until some have been applied.
     apply_paused: bool,
 }
 
-/// Bytes that a proposal counts for.
+/// Returns the total size of the entries' data, in bytes.
 pub(crate) fn payload(entries: &[Entry]) -> u64 {
     entries.iter().map(|e| e.data.len() as u64).sum()
 }
 
 impl Log {
-    /// `storage` holds everything up to `committed`; entries up to `applied` are applied.
+    /// Creates a log with the given commit and applied indexes. `storage` must extend at least to `committed`.
     pub fn new(storage: MemoryStorage, committed: u64, applied: u64, applying_bytes_max: u64) -> Log {
         let (base, next) = (storage.first_index() - 1, storage.last_index() + 1);
         let applied = applied.max(base);
@@ -74,7 +72,7 @@ impl Log {
         self.unstable.last_index()
     }
 
-    /// `None` before the log and after it; the index before the first entry still has its term.
+    /// Returns the term at `index`, or `None` if it is out of range. The term of the index just before the first entry is retained.
     pub fn term(&self, index: u64) -> Option<u64> {
         if let Some(term) = self.unstable.term(index) {
             return Some(term);
@@ -91,17 +89,17 @@ impl Log {
         self.term(index) == Some(term)
     }
 
-    /// Whether a log that ends so holds at least what this one does (Raft paper, 5.4.1).
+    /// Returns whether a log that ends at `last_index` and `last_term` is at least as up to date as this one (Raft paper, section 5.4.1).
     pub fn is_up_to_date(&self, last_index: u64, last_term: u64) -> bool {
         failpoint::mutant!("voteForShorterLog") || (last_term, last_index) >= (self.last_term(), self.last_index())
     }
 
-    /// Entries `[low, high)` up to `max_bytes`, but at least one; `None` if some are no longer in the log.
+    /// Returns the entries in `[low, high)`, limited to `max_bytes` except for the first. Returns `None` if `low` has been compacted.
     pub fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Option<Vec<Entry>> {
         self.entries_and_size(low, high, max_bytes).map(|(entries, _)| entries)
     }
 
-    /// As [`Log::entries`], with their encoded bytes.
+    /// Like [`Log::entries`], but also returns the entries' encoded size.
     fn entries_and_size(&self, low: u64, high: u64, max_bytes: u64) -> Option<(Vec<Entry>, u64)> {
         if low < self.first_index() {
             return None;
@@ -127,13 +125,12 @@ impl Log {
         Some((found, bytes))
     }
 
-    /// Appends a leader's entries behind the one at `index`, which must be of `term`. Answers the index up to which
-    /// the logs agree now, or `None` if they don't agree before.
+    /// Appends a leader's entries after `index`, and returns the index up to which the logs now match. Returns `None` if the entry at `index` does not have `term`.
     ///
     /// # Panics
-    /// If `index` is before what is committed: the caller knows that this agrees.
+    /// Panics if `index` is below the commit index. The caller must handle that case.
     pub fn maybe_append(&mut self, index: u64, term: u64, entries: Vec<Entry>, logs: &mut Logs) -> Option<u64> {
-        assert!(index >= self.committed, "entries behind {index} would change committed ones");
+        assert!(index >= self.committed, "appending after index {index} would overwrite committed entries");
         if !self.matches(index, term) {
             return None;
         }
@@ -145,7 +142,7 @@ impl Log {
         Some(last_new)
     }
 
-    /// The first entry that isn't in the log, or not with its term.
+    /// Returns the index of the first of `entries` that is missing from the log or has a different term there.
     fn find_conflict(&self, entries: &[Entry], logs: &mut Logs) -> Option<u64> {
         let entry = entries.iter().find(|e| !self.matches(e.index, e.term))?;
         if entry.index <= self.last_index() {
@@ -161,8 +158,9 @@ impl Log {
         Some(entry.index)
     }
 
-    /// The newest index ≤ `index` whose term is at most `term`, with its term: a log that ends in `(index, term)`
-    /// can agree with this one at most up to there. An index outside the log is answered with term 0.
+    /// Returns the highest index at or below `index` whose term is at most `term`, together with that term.
+    ///
+    /// A log that ends at `(index, term)` cannot match this one beyond that point. The returned term is 0 for an index outside the log.
     pub fn find_conflict_by_term(&self, index: u64, term: u64) -> (u64, u64) {
         let mut at = index;
         while at > 0 {
@@ -175,16 +173,20 @@ impl Log {
         (0, 0)
     }
 
+    /// Appends entries to the unstable log, truncating any that they overlap.
+    ///
     /// # Panics
-    /// If a committed entry would change, or if entries are missing before these.
+    /// Panics if this would overwrite a committed entry or leave a gap.
     pub fn append(&mut self, entries: Vec<Entry>, logs: &mut Logs) {
         let Some(first) = entries.first() else { return };
-        assert!(first.index > self.committed, "entry {} is committed (up to {}) already", first.index, self.committed);
+        assert!(first.index > self.committed, "cannot overwrite entry {}: the commit index is {}", first.index, self.committed);
         self.unstable.truncate_and_append(entries, logs);
     }
 
+    /// Advances the commit index to `index`, if that is higher.
+    ///
     /// # Panics
-    /// If the log ends before `index`.
+    /// Panics if `index` is beyond the last entry.
     pub fn commit_to(&mut self, index: u64) {
         if index > self.committed {
             assert!(index <= self.last_index(), "commit {index} is past the log's end {}", self.last_index());
@@ -192,8 +194,7 @@ impl Log {
         }
     }
 
-    /// Commits what a quorum has, if that entry is of `term`: older ones are committed only along with it (Raft
-    /// paper, 5.4.2).
+    /// Commits `index`, which a quorum has stored, if its entry is from `term`. Returns whether the commit index advanced. Entries from older terms are committed only indirectly (Raft paper, section 5.4.2).
     pub fn maybe_commit(&mut self, index: u64, term: u64) -> bool {
         let counts = self.matches(index, term) || failpoint::mutant!("commitOlderTerms");
         let news = index > self.committed && counts;
@@ -203,7 +204,7 @@ impl Log {
         news
     }
 
-    /// A leader's snapshot takes the place of the log; it is committed.
+    /// Replaces the log with a leader's raft snapshot and commits up to its index.
     pub fn restore(&mut self, snapshot: Snapshot, logs: &mut Logs) {
         let (index, term) = (snapshot.metadata.index, snapshot.metadata.term);
         note!(
@@ -218,12 +219,12 @@ impl Log {
             self.unstable.offset_in_progress,
             self.unstable.len()
         );
-        assert!(index > self.committed, "snapshot {index} is behind what is committed, {}", self.committed);
+        assert!(index > self.committed, "snapshot index {index} must be above the commit index {}", self.committed);
         self.committed = index;
         self.unstable.restore(snapshot);
     }
 
-    /// Storage work is done: entries up to `(index, term)`, and the snapshot at `snapshot`.
+    /// Marks as durable the entries up to the `(index, term)` in `entries`, and the raft snapshot at index `snapshot`.
     pub fn stored(&mut self, entries: Option<(u64, u64)>, snapshot: Option<u64>, logs: &mut Logs) {
         if let Some(index) = snapshot {
             self.unstable.stable_snapshot_to(index, &mut self.storage);
@@ -233,7 +234,7 @@ impl Log {
         }
     }
 
-    /// The last index that may be applied; `durable_only` leaves unstable entries for later.
+    /// Returns the highest index that may be applied. `durable_only` excludes unstable entries.
     fn appliable(&self, durable_only: bool) -> u64 {
         match durable_only {
             true => self.committed.min(self.unstable.offset - 1),
@@ -242,11 +243,11 @@ impl Log {
     }
 
     pub fn has_committed(&self, durable_only: bool) -> bool {
-        // What a snapshot stands for is applied by whoever stores it, before any entry behind it.
+        // A pending raft snapshot is applied when it is stored, which must happen before any later entry is applied.
         !self.apply_paused && self.unstable.snapshot().is_none() && self.applying < self.appliable(durable_only)
     }
 
-    /// Entries to be applied next, as many as the limit allows; they are being applied from now on.
+    /// Returns the next committed entries, up to the size limit, and marks them as being applied.
     pub fn take_committed(&mut self, durable_only: bool) -> Vec<Entry> {
         if !self.has_committed(durable_only) {
             return Vec::new();
@@ -255,7 +256,7 @@ impl Log {
         let room = self.applying_bytes_max - self.applying_bytes;
         let (entries, bytes) = self.entries_and_size(self.applying + 1, high + 1, room).unwrap_or_default();
         let last_index = entries.last().map_or(0, |e| e.index);
-        assert!(last_index > self.applying, "committed entries behind {} are missing from the log", self.applying);
+        assert!(last_index > self.applying, "committed entries after index {} are missing from the log", self.applying);
         self.in_apply.push_back(Applying { last_index, bytes, payload: payload(&entries) });
         self.applying = last_index;
         self.applying_bytes += bytes;
@@ -263,12 +264,12 @@ impl Log {
         entries
     }
 
-    /// Entries up to `index` are applied. Answers the bytes of data among them.
+    /// Marks entries up to `index` as applied, and returns their payload size in bytes.
     ///
     /// # Panics
-    /// If they were never handed out.
+    /// Panics if `index` is above the commit index.
     pub fn applied_to(&mut self, index: u64) -> u64 {
-        assert!(index <= self.committed, "applied {index} is past what is committed, {}", self.committed);
+        assert!(index <= self.committed, "applied index {index} is above the commit index {}", self.committed);
         self.applied = self.applied.max(index);
         self.applying = self.applying.max(index);
         let mut data = 0;

@@ -1,8 +1,8 @@
-//! What the core has to say: lines put out as values, in etcd's words, for whoever asked for them.
+//! Buffers raft's log messages for the application to fetch. The wording matches etcd-io/raft.
 //!
-//! Off by default; then a line costs one comparison and is never formatted.
+//! Logging is disabled by default. A disabled message costs one comparison and is never formatted.
 
-/// How weighty a line is.
+/// Severity of a log message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogLevel {
     Debug,
@@ -11,17 +11,17 @@ pub enum LogLevel {
     Error,
 }
 
-/// One line for the log.
+/// A log message emitted by raft.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogLine {
     pub level: LogLevel,
     pub text: String,
 }
 
-/// Lines kept for a driver that does not fetch them; further ones are dropped, since the log is a courtesy.
+/// Maximum number of buffered log lines. If the application does not fetch them, further lines are dropped.
 const LOG_LINES_MAX: usize = 10_000;
 
-/// Lines not fetched yet.
+/// Log lines that the application has not fetched yet.
 #[derive(Debug, Default)]
 pub(crate) struct Logs {
     level: Option<LogLevel>,
@@ -46,7 +46,7 @@ impl Logs {
     }
 }
 
-/// `note!(logs, Info, "…")`: formats only if someone listens.
+/// Buffers a log message, formatting it only if its level is enabled: `emit!(logs, Info, "...")`.
 macro_rules! note {
     ($logs:expr, $level:ident, $($arg:tt)*) => {
         if $logs.wants($crate::logging::LogLevel::$level) {

@@ -1,4 +1,4 @@
-//! Taking an applied conf change into effect.
+//! Applies committed conf changes to a node's active configuration.
 
 use crate::confchange::{Changer, ConfChangeV2};
 use crate::config::Role;
@@ -8,14 +8,16 @@ use crate::tracker::{MemberConfig, ProgressMap};
 use api::raft::ConfState;
 
 impl Raft {
+    /// Applies a conf change and returns the new `ConfState`.
+    ///
     /// # Errors
-    /// The change is against the rules, which its proposal should have been refused for; nothing changed.
+    /// Fails without effect if the change is invalid. The application should have rejected it before proposing it.
     pub fn apply_conf_change(&mut self, change: &ConfChangeV2) -> Result<ConfState, String> {
         let changed = Changer::new(&self.tracker, self.log.last_index()).change(change)?;
         Ok(self.switch_to(changed))
     }
 
-    /// Puts a configuration in force. A smaller quorum may have committed more; new members are sent to at once.
+    /// Activates a configuration. A leader then rechecks the commit index, because the quorum may have shrunk, and starts replicating to new members.
     pub fn switch_to(&mut self, (config, progress): (MemberConfig, ProgressMap)) -> ConfState {
         self.tracker.config = config;
         self.tracker.progress = progress;
@@ -25,8 +27,7 @@ impl Raft {
             return state;
         }
         if self.tracker.progress.get(&self.id).is_none_or(|p| p.is_learner) {
-            // Removed or demoted. Unless told otherwise it leads on, so that its followers learn of it, without
-            // counting itself and without taking proposals, until its owner stops it.
+            // This leader was removed or demoted. Unless `step_down_on_removal` is set, it keeps leading until the application stops it, so that followers learn of the change. It no longer counts toward the quorum, and drops proposals if it was removed.
             if self.config.step_down_on_removal {
                 self.become_follower(self.term, 0);
             }

@@ -1,4 +1,4 @@
-//! What a leader knows of one follower's log, and how fast it may send to it.
+//! The leader's view of one follower's log, and the flow control for replicating to it.
 //!
 //! ```text
 //!            rejected, unreachable                     no longer in the leader's log
@@ -6,52 +6,52 @@
 //!            acknowledged                 ◄─────────────────────────────────────────
 //!                                          acknowledged within the log · reported
 //! ```
-//! * *Probe*: one `MsgApp` at a time, to find where the logs agree.
-//! * *Replicate*: a stream, ahead of acknowledgements, as far as the window of inflights allows.
-//! * *Snapshot*: nothing until the follower acknowledges an index from which the leader's log can go on.
+//! * *Probe*: the leader sends one `MsgApp` at a time to find where the logs match.
+//! * *Replicate*: the leader pipelines entries without waiting for acknowledgments, up to the inflight limit.
+//! * *Snapshot*: the leader sends no entries until the follower acknowledges an index from which replication can resume.
 //!
-//! Invariants: `match_index < next`; entries between them are in flight, or were and may be lost.
+//! Invariant: `match_index < next`. The entries between the two are in flight or may have been lost.
 
 use crate::inflights::Inflights;
 use std::fmt;
 
-/// See the module's page.
+/// The mode in which a leader replicates to a follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ProgressState {
     #[default]
-    /// Searching where the logs agree.
+    /// Sends one message at a time to find the last index at which the logs match.
     Probe,
-    /// Streaming.
+    /// Pipelines entries without waiting for acknowledgments.
     Replicate,
-    /// Waiting until a snapshot is acknowledged.
+    /// Waits for the follower to acknowledge a raft snapshot.
     Snapshot,
 }
 
-/// One follower as its leader sees it.
+/// A follower's replication progress, as tracked by the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// Up to here the follower's log is known to be the leader's, durably.
+    /// Highest index up to which the follower's durable log is known to match the leader's.
     pub match_index: u64,
-    /// The next entry to send.
+    /// Index of the next entry to send.
     pub next: u64,
-    /// The highest commit index sent.
+    /// Highest commit index sent to the follower.
     pub sent_commit: u64,
-    /// How it is sent to.
+    /// The current replication mode.
     pub state: ProgressState,
-    /// Index of the snapshot sent; 0 outside [`ProgressState::Snapshot`].
+    /// Index of the raft snapshot in flight, or 0 unless the state is [`ProgressState::Snapshot`].
     pub pending_snapshot: u64,
-    /// Heard of since the last quorum check.
+    /// Whether the follower has responded since the last quorum check.
     pub recent_active: bool,
-    /// Sending rests until an acknowledgement or a heartbeat's answer.
+    /// Whether appends are paused until the next acknowledgment or heartbeat response.
     pub paused: bool,
-    /// Messages on their way, while replicating.
+    /// Unacknowledged appends, tracked in the `Replicate` state.
     pub inflights: Inflights,
-    /// It gets entries but does not count.
+    /// Whether the member is a learner, which receives entries but does not count toward the quorum.
     pub is_learner: bool,
 }
 
 impl Progress {
-    /// Nothing is known of the follower; `next` is probed first.
+    /// Creates the progress of a follower whose log is unknown. Probing starts at `next`.
     pub fn new(next: u64, inflights: Inflights, is_learner: bool) -> Progress {
         Progress {
             match_index: 0,
@@ -73,7 +73,7 @@ impl Progress {
         self.inflights.reset();
     }
 
-    /// After a snapshot, probing begins behind it: it may well have arrived.
+    /// Switches to the `Probe` state. If a raft snapshot was sent, assumes that it arrived and probes after its index.
     pub fn become_probe(&mut self) {
         let sent_snapshot = match self.state {
             ProgressState::Snapshot => self.pending_snapshot,
@@ -83,13 +83,13 @@ impl Progress {
         self.go_back_to(sent_snapshot.max(self.match_index) + 1);
     }
 
-    /// The logs agree up to `match_index`: streams from there.
+    /// Switches to the `Replicate` state, starting after `match_index`.
     pub fn become_replicate(&mut self) {
         self.reset_state(ProgressState::Replicate);
         self.next = self.match_index + 1;
     }
 
-    /// A snapshot at `index` was sent; nothing else is until it is acknowledged.
+    /// Switches to the `Snapshot` state after sending a raft snapshot at `index`. Appends pause until it is acknowledged.
     pub fn become_snapshot(&mut self, index: u64) {
         self.reset_state(ProgressState::Snapshot);
         self.pending_snapshot = index;
@@ -102,7 +102,7 @@ impl Progress {
         self.sent_commit = self.sent_commit.min(next - 1);
     }
 
-    /// A `MsgApp` with so many entries and bytes went out.
+    /// Records that a `MsgApp` with `count` entries and `bytes` of payload was sent.
     pub fn sent_entries(&mut self, count: u64, bytes: u64) {
         match self.state {
             ProgressState::Replicate => {
@@ -110,22 +110,22 @@ impl Progress {
                     self.next += count;
                     self.inflights.add(self.next - 1, bytes);
                 }
-                // An empty message through a full window must not be followed by another one.
+                // Pause whenever the window is full, even after an empty message, so that empty messages are not sent repeatedly.
                 self.paused = self.inflights.is_full();
             }
-            // The one message that probes is out. An empty one is only sent in answer to something, so it paces itself.
+            // Only one probe may be in flight. Empty probes need no pause, because they are sent only in reaction to another message.
             ProgressState::Probe if count > 0 => self.paused = true,
             ProgressState::Probe => {}
             ProgressState::Snapshot => unreachable!("entries are never sent to a follower that awaits a snapshot"),
         }
     }
 
-    /// Whether a message with this commit index can teach the follower something it may use.
+    /// Returns whether sending the commit index `index` could advance the follower's commit index.
     pub fn can_bump_commit(&self, index: u64) -> bool {
         index > self.sent_commit && self.sent_commit < self.next - 1
     }
 
-    /// An acknowledgement; says whether it is news.
+    /// Records an acknowledgment of `index`. Returns false if the acknowledgment is stale.
     pub fn maybe_update(&mut self, index: u64) -> bool {
         if index <= self.match_index {
             return false;
@@ -136,8 +136,7 @@ impl Progress {
         true
     }
 
-    /// A rejection of the entries behind `rejected`, with a hint where the logs may agree; says whether it is
-    /// news or a late echo.
+    /// Lowers `next` after the follower rejected an append that follows index `rejected`. `hint` is the highest index at which the logs may match. Returns false if the rejection is stale.
     pub fn maybe_decrease_to(&mut self, rejected: u64, hint: u64) -> bool {
         if self.state == ProgressState::Replicate {
             if rejected <= self.match_index {
@@ -154,7 +153,7 @@ impl Progress {
         true
     }
 
-    /// Whether nothing may be sent now.
+    /// Returns whether sending appends to this follower is paused.
     pub fn is_paused(&self) -> bool {
         self.paused || self.state == ProgressState::Snapshot
     }

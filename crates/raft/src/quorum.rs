@@ -1,18 +1,17 @@
-//! Majorities, single and joint: what they have committed and how they have voted.
+//! Majority and joint quorums, which compute commit indexes and vote results.
 //!
-//! Invariants: ids are unique and ascending; an empty majority agrees to everything, so that a joint quorum with
-//! an empty half is the other half.
+//! Voter IDs are unique and sorted. An empty majority accepts everything, so a joint quorum with one empty half behaves like its other half.
 
 use std::fmt;
 
 /// Outcome of a vote so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VoteResult {
-    /// Missing votes decide.
+    /// The result depends on votes that have not arrived yet.
     Pending,
-    /// A quorum of yes is out of reach.
+    /// Too many voters rejected for a quorum to be possible.
     Lost,
-    /// A quorum said yes.
+    /// A quorum granted the vote.
     Won,
 }
 
@@ -22,49 +21,48 @@ pub struct MajorityConfig {
     voters: Vec<u64>,
 }
 
-/// Voters for whom indexes are compared without allocating.
+/// Maximum number of voters for which the commit index is computed without heap allocation.
 const SMALL: usize = 7;
 
 impl MajorityConfig {
-    /// Whether there are no voters.
+    /// Returns whether there are no voters.
     pub fn is_empty(&self) -> bool {
         self.voters.is_empty()
     }
 
-    /// How many voters there are.
+    /// Returns the number of voters.
     pub fn len(&self) -> usize {
         self.voters.len()
     }
 
-    /// Whether `id` votes.
+    /// Returns whether `id` is a voter.
     pub fn contains(&self, id: u64) -> bool {
         self.voters.binary_search(&id).is_ok()
     }
 
-    /// Voters, ascending.
+    /// Iterates over the voter IDs in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = u64> + '_ {
         self.voters.iter().copied()
     }
 
-    /// Makes `id` a voter.
+    /// Adds `id` to the voters.
     pub fn insert(&mut self, id: u64) {
         if let Err(at) = self.voters.binary_search(&id) {
             self.voters.insert(at, id);
         }
     }
 
-    /// Makes `id` no voter.
+    /// Removes `id` from the voters.
     pub fn remove(&mut self, id: u64) {
         self.voters.retain(|v| *v != id);
     }
 
-    /// Voters, ascending.
+    /// Returns the voter IDs in ascending order.
     pub fn to_vec(&self) -> Vec<u64> {
         self.voters.clone()
     }
 
-    /// The highest index that a majority has acknowledged; an index never heard of counts as 0. `u64::MAX` for an
-    /// empty majority.
+    /// Returns the highest index that a majority has acknowledged, or `u64::MAX` if there are no voters. A missing acknowledgment counts as index 0.
     pub fn committed_index(&self, acked: impl Fn(u64) -> Option<u64>) -> u64 {
         let n = self.voters.len();
         let (mut small, mut large);
@@ -83,14 +81,14 @@ impl MajorityConfig {
             *slot = acked(*id).unwrap_or(0);
         }
         acks.sort_unstable();
-        // The middle, or the lower of the two middle ones: a majority stands there or above.
+        // Take the median (the lower one for an even count): a majority has acknowledged at least that index.
         if failpoint::mutant!("quorumOneShort") && n > 1 {
             return acks[n - n / 2];
         }
         acks[n - (n / 2 + 1)]
     }
 
-    /// The outcome, given each voter's vote so far.
+    /// Returns the election result for the votes received so far.
     pub fn vote_result(&self, votes: impl Fn(u64) -> Option<bool>) -> VoteResult {
         let quorum = self.voters.len() / 2 + 1;
         let (mut yes, mut missing) = (0, 0);
@@ -126,7 +124,7 @@ impl fmt::Display for MajorityConfig {
     }
 }
 
-/// `(1 2 3)`
+/// Writes the IDs in the format `(1 2 3)`.
 pub(crate) fn write_ids<'a>(f: &mut fmt::Formatter<'_>, ids: impl IntoIterator<Item = &'a u64>) -> fmt::Result {
     f.write_str("(")?;
     for (at, id) in ids.into_iter().enumerate() {
@@ -135,22 +133,22 @@ pub(crate) fn write_ids<'a>(f: &mut fmt::Formatter<'_>, ids: impl IntoIterator<I
     f.write_str(")")
 }
 
-/// Two majorities that must both agree while the configuration changes; the outgoing one is mostly empty.
+/// Two voter sets that must each reach a majority. The outgoing set is empty except during a joint configuration change.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JointConfig {
-    /// The voters to be, or all there are.
+    /// The voters of the new configuration, or all voters if the configuration is not joint.
     pub incoming: MajorityConfig,
-    /// The voters that were; empty unless the configuration is joint.
+    /// The voters of the old configuration. Empty unless the configuration is joint.
     pub outgoing: MajorityConfig,
 }
 
 impl JointConfig {
-    /// Whether `id` votes in either half.
+    /// Returns whether `id` is an incoming or outgoing voter.
     pub fn contains(&self, id: u64) -> bool {
         self.incoming.contains(id) || self.outgoing.contains(id)
     }
 
-    /// Voters of either half, ascending.
+    /// Returns the IDs of all incoming and outgoing voters in ascending order.
     pub fn ids(&self) -> Vec<u64> {
         match self.outgoing.is_empty() {
             true => self.incoming.to_vec(),
@@ -158,12 +156,12 @@ impl JointConfig {
         }
     }
 
-    /// What both halves have committed, see [`MajorityConfig::committed_index`].
+    /// Returns the highest index committed by both voter sets. See [`MajorityConfig::committed_index`].
     pub fn committed_index(&self, acked: impl Fn(u64) -> Option<u64>) -> u64 {
         self.incoming.committed_index(&acked).min(self.outgoing.committed_index(&acked))
     }
 
-    /// Won if both halves are, lost if one is.
+    /// Returns `Won` if the vote is won in both voter sets, `Lost` if it is lost in either, and `Pending` otherwise.
     pub fn vote_result(&self, votes: impl Fn(u64) -> Option<bool>) -> VoteResult {
         match (self.incoming.vote_result(&votes), self.outgoing.vote_result(&votes)) {
             (a, b) if a == b => a,

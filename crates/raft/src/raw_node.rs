@@ -1,18 +1,13 @@
-//! The node as its owner sees it: inputs in, [`Ready`] out.
+//! The application's interface to a raft node: it accepts inputs and produces [`Ready`] batches.
 //!
 //! ```text
 //!  propose, read_index, tick, step ─► RawNode ─► ready(): send messages, store, apply
 //!                 ▲                                   │
 //!                 └──── step(response) · advance() ◄──┘
 //! ```
-//! With asynchronous storage writes, storing and applying are messages to local threads. Each carries the responses
-//! that rest on it: they are delivered, to whomever they are addressed, when it is done — a node's own back through
-//! [`RawNode::step`]. Appends complete in order, and so do applies; the two may overtake each other, and several may
-//! be under way. A peer's message that claims to come from this node must not get here: it would pass for such a
-//! response.
+//! With asynchronous storage writes, appends and applies are messages to local threads. Each carries responses that must be delivered when the work completes; those addressed to this node go to [`RawNode::step`]. Appends must complete in order, and so must applies, but the two are independent and several may be in progress. The transport must drop peer messages that claim to come from this node, because they would be mistaken for such responses.
 //!
-//! What appends write must survive a crash as a prefix: an append that only moves the commit index may be lost, but not
-//! if anything after it survives. Members of an older configuration could win an election otherwise.
+//! After a crash, the surviving appends must be a prefix of those issued. An append that only advances the commit index may be lost, but not if a later one survives. Otherwise members of an older configuration could win an election.
 
 use crate::confchange::ConfChangeV2;
 use crate::config::{BasicStatus, Config, Error, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Ready, Role, SoftState};
@@ -24,35 +19,37 @@ use crate::{MemoryStorage, ReadOnlyOption};
 use api::raft::{ConfChange, ConfState, Entry, EntryKind, HardState, Message, MessageType};
 use bytes::Bytes;
 
-/// One participant.
+/// A raft node, driven entirely by calls from the application.
 #[derive(Debug)]
 pub struct RawNode {
     raft: Raft,
-    /// What was last handed out.
+    /// The soft state most recently reported in a `Ready`. `hard_state` is tracked likewise.
     soft_state: SoftState,
     hard_state: HardState,
-    /// What [`RawNode::advance`] completes.
+    /// Self-addressed messages to process in [`RawNode::advance`].
     on_advance: Vec<Message>,
 }
 
 impl RawNode {
+    /// Creates a node from its settings and stored state.
+    ///
     /// # Errors
-    /// A setting is out of range, or what is stored contradicts itself.
+    /// Fails if a setting is invalid or the stored state is inconsistent.
     pub fn new(config: Config, storage: MemoryStorage) -> Result<RawNode, String> {
         let stored = storage.hard_state();
         let raft = Raft::new(config, storage)?;
         let soft_state = raft.soft_state();
-        // What is applied is committed, even if the commit index that says so was never stored: then it will be.
+        // Applied entries are committed even if that commit index was never persisted. Starting from the stored state makes the first `Ready` persist it.
         let hard_state = if stored.is_empty() { raft.hard_state() } else { stored };
         Ok(RawNode { raft, soft_state, hard_state, on_advance: Vec::new() })
     }
 
-    /// Time passed by one tick.
+    /// Advances the logical clock by one tick.
     pub fn tick(&mut self) {
         self.raft.tick();
     }
 
-    /// Stands for election now, unless it leads, is no voter, or a committed conf change is not applied yet.
+    /// Starts an election, unless this node is the leader, is not a voter, or has a committed but unapplied conf change.
     pub fn campaign(&mut self) {
         self.raft.hup();
     }
@@ -61,36 +58,36 @@ impl RawNode {
         Message { kind, from: self.raft.id, ..Message::default() }
     }
 
-    /// Proposes data; a follower sends it to its leader, which may still drop it.
+    /// Proposes `data` as a new log entry. A follower forwards it to the leader, which may drop it without notice.
     ///
     /// # Errors
-    /// Dropped: no leader is known, leadership is being handed over, or too much is uncommitted.
+    /// Returns `ProposalDropped` if no leader is known, a leadership transfer is in progress, or too many bytes are uncommitted.
     pub fn propose(&mut self, data: Bytes) -> Result<(), Error> {
         self.propose_entry(Entry { data, ..Entry::default() })
     }
 
-    /// Proposes a conf change; while another is unapplied it becomes an empty entry, as in etcd.
+    /// Proposes a conf change. As in etcd-io/raft, it is replaced with an empty entry if an earlier one is not yet applied.
     ///
     /// # Errors
-    /// As [`RawNode::propose`].
+    /// See [`RawNode::propose`].
     pub fn propose_conf_change(&mut self, change: &ConfChange) -> Result<(), Error> {
         let (kind, data) = (EntryKind::ConfChange, change.encode().into());
         self.propose_entry(Entry { kind, data, ..Entry::default() })
     }
 
-    /// Proposes a change of several members, or to leave a joint configuration. etcd never does.
+    /// Proposes a change of several members, or leaving a joint configuration. etcd does not use this.
     ///
     /// # Errors
-    /// As [`RawNode::propose`].
+    /// See [`RawNode::propose`].
     pub fn propose_conf_change_v2(&mut self, change: &ConfChangeV2) -> Result<(), Error> {
         let (kind, data) = (EntryKind::ConfChangeV2, change.encode().into());
         self.propose_entry(Entry { kind, data, ..Entry::default() })
     }
 
-    /// Proposes several pieces of data at once: one message to each follower instead of many. All or none of them.
+    /// Proposes several entries together, so that they share one message per follower. Either all are accepted or none.
     ///
     /// # Errors
-    /// As [`RawNode::propose`].
+    /// See [`RawNode::propose`].
     pub fn propose_batch(&mut self, data: impl IntoIterator<Item = Bytes>) -> Result<(), Error> {
         let entries: Vec<Entry> = data.into_iter().map(|data| Entry { data, ..Entry::default() }).collect();
         match entries.is_empty() {
@@ -110,58 +107,59 @@ impl RawNode {
         }
     }
 
-    /// Takes a committed conf change into effect, when its entry is applied; `node_id` 0 changes nothing.
+    /// Activates a committed conf change. Call this when applying its entry. A change with `node_id` 0 is ignored.
     ///
     /// # Errors
-    /// The change is against the rules, for example removes the last voter; nothing changed.
+    /// Fails without effect if the change is invalid, for example if it removes the last voter.
     pub fn apply_conf_change(&mut self, change: &ConfChange) -> Result<ConfState, String> {
         self.raft.apply_conf_change(&ConfChangeV2::from(change))
     }
 
-    /// As [`RawNode::apply_conf_change`].
+    /// Like [`RawNode::apply_conf_change`], for a `ConfChangeV2`.
     ///
     /// # Errors
-    /// The change is against the rules; nothing changed.
+    /// Fails without effect if the change is invalid.
     pub fn apply_conf_change_v2(&mut self, change: &ConfChangeV2) -> Result<ConfState, String> {
         self.raft.apply_conf_change(change)
     }
 
-    /// Asks for the index that a linearizable read must wait for; answered by a [`crate::ReadState`] with the same
-    /// context, or never: without a leader, or if a message is lost, the caller asks again.
+    /// Requests the index that a linearizable read must wait for. The result is a [`crate::ReadState`] with the same `context`.
+    ///
+    /// The request is silently dropped if there is no leader or a message is lost, so the caller must retry.
     pub fn read_index(&mut self, context: Bytes) {
         let entries = vec![Entry { data: context, ..Entry::default() }];
         let message = self.local(MessageType::MsgReadIndex);
-        // Dropped requests have a deadline at their caller; there is nothing to say about them here.
+        // Ignore errors, because the caller detects a dropped request by its timeout.
         let _dropped = self.raft.step(Message { entries, ..message });
     }
 
-    /// Hands leadership to `to`. Ask at the leader, or at a follower, which passes it on.
+    /// Starts a leadership transfer to `to`. A follower forwards the request to the leader.
     pub fn transfer_leader(&mut self, to: u64) {
         let message = Message { kind: MessageType::MsgTransferLeader, from: to, ..Message::default() };
         let _nothing_to_refuse = self.raft.step(message);
     }
 
-    /// A follower forgets who leads, in the same term, and may vote for another at once.
+    /// Makes a follower forget its leader without changing its term, so that it can vote for another node immediately.
     pub fn forget_leader(&mut self) {
         self.raft.forget_leader();
     }
 
-    /// The transport could not reach `id`: what is in flight to it is probably lost.
+    /// Reports that the transport could not reach peer `id`, so messages in flight to it were probably lost.
     pub fn report_unreachable(&mut self, id: u64) {
         let message = Message { kind: MessageType::MsgUnreachable, from: id, ..Message::default() };
         let _nothing_to_refuse = self.raft.step(message);
     }
 
-    /// Whether the snapshot sent to `id` arrived.
+    /// Reports whether the raft snapshot sent to peer `id` was delivered.
     pub fn report_snapshot(&mut self, id: u64, arrived: bool) {
         let kind = MessageType::MsgSnapStatus;
         let _nothing_to_refuse = self.raft.step(Message { kind, from: id, reject: !arrived, ..Message::default() });
     }
 
-    /// Takes a peer's message, or the completion of local storage work.
+    /// Processes a message from a peer, or a response from a local storage thread. No message can cause a panic.
     ///
     /// # Errors
-    /// It is refused and nothing changed; refusals are part of the protocol. No message makes the core panic.
+    /// Fails without effect if the message is rejected, which can happen in normal operation.
     pub fn step(&mut self, message: Message) -> Result<(), Error> {
         self.raft.step_outside(message)
     }
@@ -170,7 +168,7 @@ impl RawNode {
         self.raft.config.async_storage_writes
     }
 
-    /// Whether there is anything to be done.
+    /// Returns whether `ready` would return any work.
     pub fn has_ready(&self) -> bool {
         let raft = &self.raft;
         raft.log.unstable.has_next_entries()
@@ -183,12 +181,12 @@ impl RawNode {
             || raft.log.unstable.next_snapshot().is_some()
     }
 
-    /// Everything to be done now. It counts as begun: the next call answers only what comes after.
+    /// Returns all outstanding work and marks it as in progress, so that it is not returned again.
     ///
     /// # Panics
-    /// With synchronous storage writes, if the last one was not [advanced](RawNode::advance).
+    /// With synchronous storage writes, panics if the previous `Ready` was not [advanced](RawNode::advance).
     pub fn ready(&mut self) -> Ready {
-        assert!(self.on_advance.is_empty(), "a Ready was taken while another one was not advanced");
+        assert!(self.on_advance.is_empty(), "ready() was called again before advance()");
         let mut ready = Ready {
             soft_state: Some(self.raft.soft_state()).filter(|s| *s != self.soft_state),
             read_states: std::mem::take(&mut self.raft.read_states),
@@ -220,7 +218,7 @@ impl RawNode {
         ready
     }
 
-    /// Turns the work of a Ready into messages.
+    /// Moves the storage work of a `Ready` into `MsgStorageAppend` and `MsgStorageApply` messages.
     fn hand_out(&self, ready: &mut Ready, responses: Vec<Message>) {
         let entries = std::mem::take(&mut ready.entries);
         let state = std::mem::take(&mut ready.hard_state);
@@ -234,8 +232,7 @@ impl RawNode {
         }
     }
 
-    /// The completion is of the newest unstable entry, not of the newest in this message: what was stored by an
-    /// older append in flight, and dropped as stale by a change of term, is covered by this one.
+    /// Builds a `MsgStorageAppend`. Its response refers to the last unstable entry, even if that is not in this message. It thereby covers earlier appends whose responses are ignored after a term change.
     fn storage_append(
         &self,
         entries: Vec<Entry>,
@@ -265,7 +262,7 @@ impl RawNode {
         Message { kind, to, from, entries, responses, ..Message::default() }
     }
 
-    /// The completion of an apply: only the last place matters, not the bytes.
+    /// Builds the `MsgStorageApplyResp` for `entries`. It contains only the last entry, without data, because only that index is needed.
     fn applied(&self, entries: &[Entry]) -> Message {
         let last = entries.last().map(|e| Entry { data: Bytes::new(), ..*e });
         Message {
@@ -277,7 +274,7 @@ impl RawNode {
         }
     }
 
-    /// Messages leave after the work is done; what is meant for this node itself waits for [`RawNode::advance`].
+    /// Prepares a synchronous `Ready`: responses for peers join its messages, and those for this node wait for [`RawNode::advance`].
     fn keep_for_advance(&mut self, ready: &mut Ready, after_append: Vec<Message>) {
         let (own, others): (Vec<_>, Vec<_>) = after_append.into_iter().partition(|m| m.to == self.raft.id);
         ready.messages.extend(others);
@@ -288,25 +285,25 @@ impl RawNode {
         }
     }
 
-    /// With synchronous storage writes: what the last [`Ready`] asked for is stored and applied.
+    /// Reports that the last [`Ready`] has been persisted and applied. Needed only with synchronous storage writes.
     pub fn advance(&mut self) {
         for message in std::mem::take(&mut self.on_advance) {
-            // A completion may have become stale by the one before it.
+            // Ignore errors, because an earlier message may have made this one stale.
             let _refused = self.raft.step(message);
         }
     }
 
-    /// This node.
+    /// Returns the ID of this node.
     pub fn id(&self) -> u64 {
         self.raft.id
     }
 
-    /// 0 when none is known.
+    /// Returns the ID of the current leader, or 0 if it is unknown.
     pub fn leader(&self) -> u64 {
         self.raft.leader
     }
 
-    /// Where this node stands.
+    /// Returns a summary of this node's state.
     pub fn basic_status(&self) -> BasicStatus {
         BasicStatus {
             hard_state: self.raft.hard_state(),
@@ -317,63 +314,63 @@ impl RawNode {
         }
     }
 
-    /// Of a leader: what its entries hold that are not committed yet, bytes.
+    /// Returns the payload size of the leader's uncommitted entries, in bytes. An entry counts until it is applied.
     pub fn uncommitted_bytes(&self) -> u64 {
         self.raft.uncommitted_bytes
     }
 
-    /// What is known of each member, by ascending id; of worth only at the leader.
+    /// Returns each member's replication progress, ordered by ID. Meaningful only on the leader.
     pub fn progress(&self) -> impl Iterator<Item = (u64, &Progress)> {
         self.raft.tracker.progress.iter().map(|(id, progress)| (*id, progress))
     }
 
-    /// The configuration in force.
+    /// Returns the active configuration of voters and learners.
     pub fn member_config(&self) -> &MemberConfig {
         &self.raft.tracker.config
     }
 
-    /// How reads are confirmed.
+    /// Returns how this node confirms linearizable reads.
     pub fn read_only_option(&self) -> ReadOnlyOption {
         self.raft.config.read_only
     }
 
-    /// The durable part of the log.
+    /// Returns the durable part of the log.
     pub fn storage(&self) -> &MemoryStorage {
         &self.raft.log.storage
     }
 
-    /// To compact the log, and to say which snapshot to send. Entries are the core's.
+    /// Returns the storage, for compacting the log or setting the raft snapshot to send. The caller must not append entries.
     pub fn storage_mut(&mut self) -> &mut MemoryStorage {
         &mut self.raft.log.storage
     }
 
-    /// Index of the last entry, durable or not.
+    /// Returns the index of the last entry, including unstable entries.
     pub fn last_index(&self) -> u64 {
         self.raft.log.last_index()
     }
 
-    /// The entries behind an index, durable or not, as far as the log still has them.
+    /// Returns all uncompacted entries after `index`, including unstable ones.
     pub fn entries_after(&self, index: u64) -> Vec<Entry> {
         let log = &self.raft.log;
-        log.entries(log.first_index().max(index + 1), log.last_index() + 1, u64::MAX).expect("they are not compacted")
+        log.entries(log.first_index().max(index + 1), log.last_index() + 1, u64::MAX).expect("the range is not compacted")
     }
 
-    /// The term of an entry, durable or not; `None` outside the log.
+    /// Returns the term of the stable or unstable entry at `index`, or `None` if it is outside the log.
     pub fn term(&self, index: u64) -> Option<u64> {
         self.raft.log.term(index)
     }
 
-    /// Term of the last entry, for assertions.
+    /// Returns the term of the last entry. Intended for assertions.
     pub fn last_term(&self) -> u64 {
         self.raft.log.last_term()
     }
 
-    /// Lines for the log since the last call; empty unless [`Config::log_level`] asks for some.
+    /// Returns the log lines emitted since the last call. Always empty unless [`Config::log_level`] is set.
     pub fn take_logs(&mut self) -> Vec<LogLine> {
         self.raft.logs.take()
     }
 
-    /// Replaces the election timeout, in ticks, until the next one is drawn: for tests that count ticks.
+    /// Overrides the election timeout, in ticks, until it is next randomized. Intended for tests.
     pub fn set_election_timeout(&mut self, ticks: usize) {
         self.raft.timeout = ticks;
     }

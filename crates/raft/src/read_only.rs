@@ -1,38 +1,35 @@
-//! Linearizable reads that wait for a quorum to confirm this leader (Raft dissertation, 6.4).
+//! ReadIndex requests that wait for a quorum to confirm the leader (Raft dissertation, section 6.4).
 //!
-//! Reads are numbered in the order in which they arrive, for as long as the term lasts. A heartbeat carries the
-//! number of the newest read; a follower's answer to it confirms that read and all before it. Callers' contexts
-//! never travel: one that is used twice can't be confirmed by an old answer (etcd #20418, a stale read).
+//! Reads are numbered in arrival order within a term. A heartbeat carries the latest number, and a follower's response confirms that read and all earlier ones. Heartbeats never carry callers' contexts, so an old response cannot confirm a reused context (the stale read in etcd issue 20418).
 //!
-//! Invariant: a read is released only when a quorum answered a heartbeat sent after it arrived.
+//! Invariant: a read is released only after a quorum has responded to a heartbeat sent after the read arrived.
 
 use crate::quorum::JointConfig;
 use api::raft::Message;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Reads waiting at once. More are dropped: their callers retry or time out.
+/// Maximum number of pending reads. Further reads are dropped, and their callers retry or time out.
 pub(crate) const READS_WAITING_MAX: usize = 65_536;
 
-/// The reads of one term of leadership.
+/// A leader's pending ReadIndex requests for the current term.
 #[derive(Debug, Default)]
 pub(crate) struct ReadOnly {
-    /// How many reads were released.
+    /// Number of reads confirmed and released so far.
     released: u64,
-    /// Commit index when the read arrived, and its request.
+    /// Pending requests, each with the commit index at its arrival.
     waiting: VecDeque<(u64, Message)>,
-    /// The newest read that each member confirmed.
+    /// Highest read number that each member has acknowledged.
     confirmed: BTreeMap<u64, u64>,
 }
 
 impl ReadOnly {
-    /// The number of the newest read.
+    /// Returns the sequence number of the latest read.
     fn newest(&self) -> u64 {
         self.released + self.waiting.len() as u64
     }
 
-    /// Takes a read that needs everything up to `commit`; `id`, the leader itself, confirms it at once. Says
-    /// whether there was room.
+    /// Queues a read at commit index `commit`, with the acknowledgment of the leader `id` itself. Returns false if the queue is full.
     pub fn add(&mut self, id: u64, commit: u64, request: Message) -> bool {
         let room = self.waiting.len() < READS_WAITING_MAX;
         if room {
@@ -42,7 +39,7 @@ impl ReadOnly {
         room
     }
 
-    /// What a heartbeat carries: the newest waiting read, or nothing if none waits.
+    /// Returns the heartbeat context: the number of the latest pending read, or empty if none is pending.
     pub fn heartbeat_context(&self) -> Bytes {
         match self.waiting.is_empty() {
             true => Bytes::new(),
@@ -50,8 +47,7 @@ impl ReadOnly {
         }
     }
 
-    /// Takes a member's answer and releases what a quorum has confirmed by now. A number never given out confirms
-    /// nothing.
+    /// Records a heartbeat response and returns the reads that a quorum has now confirmed. Ignores read numbers that were never issued.
     pub fn confirm(&mut self, from: u64, context: &[u8], voters: &JointConfig) -> Vec<(u64, Message)> {
         let Ok(number) = context.try_into().map(u64::from_le_bytes) else { return Vec::new() };
         let number = if failpoint::mutant!("readContextReused") { self.newest() } else { number };

@@ -1,4 +1,4 @@
-//! How a leader's log reaches its followers, and how it learns what is committed.
+//! Log replication: the leader sends entries to followers and advances the commit index from their acknowledgments.
 
 use crate::log::payload;
 use crate::logging::note;
@@ -7,19 +7,19 @@ use crate::state::Raft;
 use api::raft::{Message, MessageType};
 
 impl Raft {
-    /// Sends every follower what it lacks, or the commit index.
+    /// Sends each follower its missing entries, or just the commit index if it has them all.
     pub fn broadcast_append(&mut self) {
         for to in self.tracker.others(self.id) {
             self.send_append(to);
         }
     }
 
-    /// Sends `to` a `MsgApp`, even an empty one, unless it is paused.
+    /// Sends a `MsgApp`, possibly empty, to follower `to` unless replication to it is paused.
     pub fn send_append(&mut self, to: u64) {
         self.maybe_send_append(to, true);
     }
 
-    /// Sends `to` one message with the next entries, or a snapshot if they are gone. Says whether it did.
+    /// Sends follower `to` its next entries, or a raft snapshot if they were compacted. Returns whether a message was sent.
     pub fn maybe_send_append(&mut self, to: u64, even_empty: bool) -> bool {
         let Some(progress) = self.tracker.progress.get(&to) else { return false };
         if progress.is_paused() {
@@ -27,7 +27,7 @@ impl Raft {
         }
         let next = progress.next;
         let Some(log_term) = self.log.term(next - 1) else { return self.maybe_send_snapshot(to) };
-        // Through a full window only empty messages go: one of them gets things moving if the others were lost.
+        // When the inflight window is full, send only an empty message. Its response restarts replication if all earlier messages were lost.
         let throttled = progress.state == ProgressState::Replicate && progress.inflights.is_full();
         let entries = if throttled {
             Vec::new()
@@ -50,7 +50,7 @@ impl Raft {
         true
     }
 
-    /// Only an active follower gets a snapshot; and only one from which the log can go on is sent.
+    /// Sends a raft snapshot if the follower was recently active and the snapshot covers all compacted entries. Returns whether it was sent.
     fn maybe_send_snapshot(&mut self, to: u64) -> bool {
         let id = self.id;
         let Some(progress) = self.tracker.progress.get_mut(&to) else { return false };
@@ -80,7 +80,7 @@ impl Raft {
         true
     }
 
-    /// Commits what a quorum has, if it is of this term. Says whether that is news.
+    /// Commits the highest index stored by a quorum, if it is from the current term. Returns whether the commit index advanced.
     pub fn maybe_commit(&mut self) -> bool {
         self.log.maybe_commit(self.tracker.committed(), self.term)
     }
@@ -94,12 +94,12 @@ impl Raft {
         } else if m.index <= self.log.last_index() {
             self.handle_acknowledgement(m.from, m.index);
         } else {
-            // It claims entries that this leader never had: not believed.
+            // Ignore an acknowledgment of an index beyond the leader's own log.
             note!(self.logs, Error, "{:x} ignored an acknowledgement of {} from {:x}", self.id, m.index, m.from);
         }
     }
 
-    /// The follower doesn't have what was assumed: probe where its log and ours may agree.
+    /// Handles a rejected append by probing at an earlier index where the logs may match.
     fn handle_rejection(&mut self, m: &Message) {
         let (id, from) = (self.id, m.from);
         note!(
@@ -110,7 +110,7 @@ impl Raft {
             m.log_term,
             m.index
         );
-        // In the hint's term or an older one: our entries of newer terms before it can't be the follower's.
+        // Skip the leader's entries with a term above the hint's, because the follower cannot have them at or before the hinted index.
         let hint = match m.log_term {
             0 => m.reject_hint,
             term => self.log.find_conflict_by_term(m.reject_hint, term).0,
@@ -129,14 +129,14 @@ impl Raft {
     fn handle_acknowledgement(&mut self, from: u64, index: u64) {
         let (id, first) = (self.id, self.log.first_index());
         let Some(progress) = self.tracker.progress.get_mut(&from) else { return };
-        // A probe's answer is worth something even if it confirms only what was known.
+        // A successful probe ends probing even if it does not advance the match index.
         let probed = |p: &crate::progress::Progress| p.match_index == index && p.state == ProgressState::Probe;
         if !progress.maybe_update(index) && !probed(progress) {
             return;
         }
         match progress.state {
             ProgressState::Probe => progress.become_replicate(),
-            // Wherever the snapshot that it got stands: what counts is that our log goes on from there.
+            // Resume replication if the leader's log continues from the follower's match index, whichever raft snapshot it received.
             ProgressState::Snapshot if progress.match_index + 1 >= first => {
                 note!(
                     self.logs,
@@ -157,7 +157,7 @@ impl Raft {
             self.send_append(from);
         }
         if from != id {
-            // Room in the window, or a larger one than a probe's: fill it.
+            // The acknowledgment freed inflight slots or ended probing, so send as much as the window allows.
             while self.maybe_send_append(from, false) {}
         }
         let caught_up = self.tracker.progress.get(&from).is_some_and(|p| p.match_index == self.log.last_index());
@@ -174,7 +174,7 @@ impl Raft {
             return;
         }
         if m.reject {
-            // Probe from what it is known to have, not from behind the snapshot.
+            // The raft snapshot did not arrive, so probe from the match index instead of the snapshot index.
             progress.pending_snapshot = 0;
         }
         progress.become_probe();
@@ -185,11 +185,11 @@ impl Raft {
             if m.reject { "failed" } else { "succeeded" },
             m.from
         );
-        // A success is followed by an acknowledgement, a failure by a pause of one heartbeat.
+        // Pause until the follower acknowledges the raft snapshot or, after a failure, responds to the next heartbeat.
         progress.paused = true;
     }
 
-    /// What is in flight is probably lost.
+    /// Falls back to probing an unreachable follower, because the messages in flight were probably lost.
     pub fn handle_unreachable(&mut self, from: u64) {
         let id = self.id;
         let Some(progress) = self.tracker.progress.get_mut(&from) else { return };

@@ -1,7 +1,6 @@
-//! A participant's state: term, vote, role, log and members, and what every role does with them.
+//! The state of a raft node (term, vote, role, log and configuration) and the operations shared by all roles.
 //!
-//! What a role does with a message is in [`crate::election`], [`crate::leader`], [`crate::replication`] and
-//! [`crate::follower`]; which of them gets it, in [`crate::step`].
+//! [`crate::step`] dispatches messages to the handlers in [`crate::election`], [`crate::leader`], [`crate::replication`] and [`crate::follower`].
 
 use crate::config::{Config, LOCAL_APPEND_THREAD, ReadState, Role, SoftState};
 use crate::log::{Log, payload};
@@ -12,32 +11,32 @@ use crate::tracker::Tracker;
 use crate::{MemoryStorage, confchange};
 use api::raft::{Entry, HardState, Message, MessageType};
 
-/// One participant. [`crate::RawNode`] wraps it for its owner.
+/// The raft state machine of one node. [`crate::RawNode`] is its public wrapper.
 #[derive(Debug)]
 pub(crate) struct Raft {
     pub id: u64,
     pub config: Config,
     pub term: u64,
-    /// Whom it voted for in `term`; 0 for nobody.
+    /// The candidate that this node voted for in `term`, or 0 if it has not voted.
     pub vote: u64,
     pub role: Role,
-    /// 0 when none is known.
+    /// ID of the current leader, or 0 if unknown.
     pub leader: u64,
     pub log: Log,
     pub tracker: Tracker,
 
-    /// Ticks since this follower heard from its leader, or since this leader last checked its quorum.
+    /// On a follower, ticks since the last message from the leader. On a leader, ticks since the last quorum check.
     pub election_elapsed: usize,
     pub heartbeat_elapsed: usize,
-    /// Ticks after which this node stands for election.
+    /// The randomized election timeout, in ticks.
     pub timeout: usize,
     random: u64,
 
-    /// Whom leadership is being handed to; 0 for nobody.
+    /// Target of the leadership transfer in progress, or 0 if there is none.
     pub transferee: u64,
-    /// A conf change at or below this index may be unapplied; until it is applied, no other is appended.
+    /// Highest index that may hold an unapplied conf change. No other conf change is appended until this index is applied.
     pub pending_conf_index: u64,
-    /// Bytes of proposals that are not applied yet.
+    /// Payload size of this leader's proposals that are not yet applied, in bytes.
     pub uncommitted_bytes: u64,
     pub read_only: ReadOnly,
     /// Reads that arrived before this leader committed an entry of its term.
@@ -45,8 +44,7 @@ pub(crate) struct Raft {
 
     pub read_states: Vec<ReadState>,
     pub messages: Vec<Message>,
-    /// Promises, and requests that rest on them: they leave only when everything appended, voted and acknowledged
-    /// before them is durable.
+    /// Messages that may be sent only after all preceding entries and hard state are durable: votes, append acknowledgments, and vote requests that refer to unstable entries.
     pub after_append: Vec<Message>,
     pub logs: Logs,
 }
@@ -68,7 +66,7 @@ impl Raft {
         }
         let tracker = Tracker::new(config.max_inflight_msgs, config.max_inflight_bytes);
         let restored = confchange::restore(tracker.clone(), last_index, storage.conf_state())
-            .map_err(|e| format!("the stored configuration makes no sense: {e}"))?;
+            .map_err(|e| format!("invalid stored raft configuration: {e}"))?;
         let committed = hard_state.commit.max(config.committed);
         let log = Log::new(storage, committed, config.applied, config.max_applying_bytes());
         let mut raft = Raft {
@@ -124,17 +122,15 @@ impl Raft {
         SoftState { leader: self.leader, role: self.role }
     }
 
-    /// Whether this node may stand for election: a voter whose configuration is in force, not one that is about to
-    /// come with a snapshot.
+    /// Returns whether this node may campaign: it must be a voter and have no raft snapshot waiting to be stored.
     pub fn promotable(&self) -> bool {
         let votes = self.tracker.progress.get(&self.id).is_some_and(|p| !p.is_learner);
         votes && self.log.unstable.snapshot().is_none()
     }
 
-    /// Queues a message. Promises wait for their append; everything else goes at once.
+    /// Queues a message. Votes and acknowledgments are held until the pending append is durable.
     ///
-    /// Votes and their answers carry a term of their own; a forwarded proposal or read carries none, since it is
-    /// meant for whoever leads.
+    /// Most messages get the current term. Vote requests and responses keep the term that the caller set. Forwarded proposals and reads have none, because they are valid for any leader.
     pub fn send(&mut self, mut message: Message) {
         use MessageType as T;
         if message.from == 0 {
@@ -151,17 +147,16 @@ impl Raft {
             T::MsgVoteResp if failpoint::mutant!("voteBeforeSync") => self.messages.push(message),
             T::MsgAppResp if failpoint::mutant!("ackBeforeSync") => self.messages.push(message),
             T::MsgAppResp | T::MsgVoteResp | T::MsgPreVoteResp => self.after_append.push(message),
-            // It vouches for a log. Were it lost in a crash, grants still under way could elect this node in the same
-            // term with a shorter one.
+            // A vote request advertises the last log entry, so that entry must be durable first. Otherwise votes in flight could elect this node after a crash has shortened its log.
             T::MsgVote if self.log.unstable.len() > 0 => self.after_append.push(message),
             kind => {
-                assert!(message.to != self.id, "{} to oneself", kind.as_str_name());
+                assert!(message.to != self.id, "{} must not be self-addressed", kind.as_str_name());
                 self.messages.push(message);
             }
         }
     }
 
-    /// Begins `term`, or the present one anew, as nobody's leader or follower.
+    /// Moves to `term` and resets the leader, timers, progress and pending reads. The vote is kept if the term is unchanged.
     pub fn reset(&mut self, term: u64) {
         if self.term != term {
             self.term = term;
@@ -177,8 +172,7 @@ impl Raft {
         for (id, progress) in &mut self.tracker.progress {
             *progress = Progress::new(last + 1, inflights.clone(), progress.is_learner);
             if *id == self.id {
-                // Entries of older terms are never committed by counting, so it does no harm that some of these may
-                // not be durable here yet.
+                // Some of these entries may not be durable yet. That is safe, because entries from older terms are never committed by counting replicas.
                 progress.match_index = last;
             }
         }
@@ -189,7 +183,7 @@ impl Raft {
     }
 
     fn draw_timeout(&mut self) {
-        // splitmix64
+        // A shortened SplitMix64 generator.
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut z = self.random;
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -204,7 +198,7 @@ impl Raft {
         note!(self.logs, Info, "{:x} became follower at term {}", self.id, self.term);
     }
 
-    /// Time passed by one tick.
+    /// Advances the election and heartbeat timers by one tick.
     pub fn tick(&mut self) {
         match self.role {
             Role::Leader => self.tick_leader(),
@@ -226,7 +220,7 @@ impl Raft {
             if self.config.check_quorum {
                 self.check_quorum();
             }
-            // A transfer that took an election timeout has failed: proposals go on here.
+            // Abort a leadership transfer that has taken a full election timeout, so that proposals are accepted again.
             self.transferee = 0;
         }
         if self.role == Role::Leader && self.heartbeat_elapsed >= self.config.heartbeat_tick {
@@ -235,8 +229,7 @@ impl Raft {
         }
     }
 
-    /// Appends entries of this leader's term; its own acknowledgement leaves when they are durable. Says whether
-    /// there was room for them among what is uncommitted.
+    /// Appends entries at the leader's term. The leader acknowledges them itself once they are durable. Returns false if they would exceed the limit on uncommitted bytes.
     pub fn append(&mut self, mut entries: Vec<Entry>) -> bool {
         let (next, bytes) = (self.log.last_index() + 1, payload(&entries));
         if !self.reserve_uncommitted(bytes) {
@@ -257,7 +250,7 @@ impl Raft {
         true
     }
 
-    /// One acknowledgement stands for all proposals that become durable together.
+    /// Queues the leader's own acknowledgment of `index`, merging it with the previous one if both wait for the same append.
     fn acknowledge_to_oneself(&mut self, index: u64) {
         match self.after_append.last_mut() {
             Some(m) if (m.kind, m.to, m.term) == (MessageType::MsgAppResp, self.id, self.term) => m.index = index,
@@ -265,8 +258,9 @@ impl Raft {
         }
     }
 
-    /// Empty entries always go, and anything when nothing else is uncommitted: a leader must be able to begin its
-    /// term, and one large proposal must be able to pass.
+    /// Adds `bytes` to the uncommitted total, or returns false if that would exceed the limit.
+    ///
+    /// Empty entries are always accepted, so that a leader can start its term. So is any proposal when nothing is uncommitted, so that an oversized one can succeed.
     fn reserve_uncommitted(&mut self, bytes: u64) -> bool {
         let limit = self.config.max_uncommitted_size;
         let total = self.uncommitted_bytes + bytes;
@@ -277,12 +271,12 @@ impl Raft {
         true
     }
 
-    /// Whether an entry of this term is committed: only then a leader knows what is.
+    /// Returns whether an entry of the current term is committed. Until then, a leader's commit index may be stale.
     pub fn committed_in_term(&self) -> bool {
         self.log.term(self.log.committed) == Some(self.term)
     }
 
-    /// Storage work that `message` completes is done.
+    /// Handles a `MsgStorageAppendResp`, marking its raft snapshot as durable and, if `entries_valid` is set, its entries.
     pub fn stored(&mut self, message: &Message, entries_valid: bool) {
         let entries = (entries_valid && message.index != 0).then_some((message.index, message.log_term));
         let snapshot = message.snapshot.as_ref().map(|s| s.metadata.index);
@@ -292,14 +286,14 @@ impl Raft {
         }
     }
 
-    /// Entries up to `index`, handed out before, are applied.
+    /// Records that the application has applied entries up to `index`.
     pub fn applied_to(&mut self, index: u64) {
         let data = self.log.applied_to(index);
         self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(data);
         self.maybe_leave_joint();
     }
 
-    /// The completion of all storage work handed out so far, if entries or a snapshot are among it.
+    /// Builds the `MsgStorageAppendResp` that covers all storage work issued so far, or returns `None` if no entry or raft snapshot is unstable.
     pub fn storage_append_resp(&self) -> Option<Message> {
         let (unstable, snapshot) = (self.log.unstable.len() > 0, self.log.unstable.snapshot());
         (unstable || snapshot.is_some()).then(|| Message {

@@ -1,22 +1,20 @@
-//! Which part of the core gets a message: first the terms decide, then the role.
+//! Message validation and dispatch, first by term and then by role.
 //!
-//! A message of a higher term makes this node a follower of that term, except votes within a leader's lease and
-//! everything about pre-votes. A message of a lower term is ignored, but for answers that free a node which is
-//! ahead of its cluster. What can't come from a correct peer is refused here and never reaches the state.
+//! A message with a higher term makes this node a follower of that term. The exceptions are vote requests during the leader lease, pre-vote requests and granted pre-votes. A message with a lower term is ignored, although some get a response so that a node whose term is ahead can rejoin. Invalid messages are rejected before they affect any state.
 
 use crate::config::{Error, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Role};
 use crate::logging::note;
 use crate::state::Raft;
 use api::raft::{Message, MessageType};
 
-/// Context of the vote requests of a node that its leader told to take over.
+/// Context that marks vote requests as part of a leadership transfer.
 pub(crate) const CAMPAIGN_TRANSFER: &[u8] = b"CampaignTransfer";
 
 impl Raft {
-    /// Takes a message of a peer or a completion of local storage work.
+    /// Validates and processes a message from a peer or a local storage thread.
     ///
     /// # Errors
-    /// It is refused; nothing changed.
+    /// Fails without effect if the message is rejected.
     pub fn step_outside(&mut self, message: Message) -> Result<(), Error> {
         self.admit(&message)?;
         self.step(message)
@@ -55,7 +53,7 @@ impl Raft {
         }
     }
 
-    /// A node sends itself only promises; its requests may come back from a follower that took it for the leader.
+    /// Returns whether the sender ID is valid. This node's own ID is allowed only on its votes and acknowledgments, and on requests that a follower forwarded back to it.
     fn may_come_from(&self, m: &Message) -> bool {
         use MessageType as T;
         let own = match m.kind {
@@ -66,11 +64,11 @@ impl Raft {
         m.from != 0 && m.from < LOCAL_APPLY_THREAD && (own || m.from != self.id)
     }
 
-    /// Takes a message that passed the border, or one of this node's own.
+    /// Processes a message that has been validated or was created locally.
     pub fn step(&mut self, m: Message) -> Result<(), Error> {
         use MessageType as T;
         let goes_on = match m.term {
-            // Local, or meant for whoever leads.
+            // Term 0 marks a local message or a request forwarded to the leader.
             0 => true,
             term if term > self.term => self.follow_term(&m),
             term if term < self.term => {
@@ -105,11 +103,11 @@ impl Raft {
         }
     }
 
-    /// A message of a higher term; says whether it goes on.
+    /// Handles a message with a higher term, and returns whether to continue processing it.
     fn follow_term(&mut self, m: &Message) -> bool {
         use MessageType as T;
         if matches!(m.kind, T::MsgVote | T::MsgPreVote) && m.context != CAMPAIGN_TRANSFER && self.in_lease() {
-            // The leader is alive: a node that can't hear it must not unseat it (dissertation, 4.2.3).
+            // The leader is active, so a node that cannot reach it must not depose it (Raft dissertation, section 4.2.3).
             note!(
                 self.logs,
                 Info,
@@ -124,7 +122,7 @@ impl Raft {
             );
             return false;
         }
-        // A pre-vote changes no term; its grant carries the term that would be, its rejection a real one.
+        // Pre-vote requests and grants carry a future term, which must not be adopted. A rejection carries the sender's actual term.
         if m.kind == T::MsgPreVote || (m.kind == T::MsgPreVoteResp && !m.reject) {
             return true;
         }
@@ -154,12 +152,11 @@ impl Raft {
         use MessageType as T;
         let guarded = self.config.check_quorum || self.config.pre_vote;
         match m.kind {
-            // This node is ahead of its leader's term and, since votes are ignored within the lease, may not get
-            // back by an election of its own: the answer makes the leader step down to our term.
+            // This node's term is ahead of the leader's. It may be unable to rejoin by campaigning, because vote requests are ignored during the leader lease. Responding makes the leader step down and adopt the higher term.
             T::MsgHeartbeat | T::MsgApp if guarded => {
                 self.send(Message { kind: T::MsgAppResp, to: m.from, ..Message::default() });
             }
-            // A candidate of an old term, perhaps in a cluster that just turned pre-vote on, learns the term.
+            // Reject explicitly so that the pre-candidate learns the current term. This matters, for example, just after PreVote was enabled in a cluster.
             T::MsgPreVote => {
                 note!(
                     self.logs,
@@ -177,7 +174,7 @@ impl Raft {
             }
             T::MsgStorageAppendResp => {
                 if m.index != 0 {
-                    // What was stored may have been overwritten since; a snapshot can't be, it is committed.
+                    // The stored entries may have been overwritten in a later term. A raft snapshot remains valid, because it is committed.
                     note!(
                         self.logs,
                         Info,
@@ -203,17 +200,17 @@ impl Raft {
         }
     }
 
-    /// `1 [logterm: 1, index: 11, vote: 1]`
+    /// Formats the node's ID, last entry and vote for log messages, as in `1 [logterm: 1, index: 11, vote: 1]`.
     pub fn place_and_vote(&self) -> String {
         let (term, index) = (self.log.last_term(), self.log.last_index());
         format!("{:x} [logterm: {term}, index: {index}, vote: {:x}]", self.id, self.vote)
     }
 }
 
-/// Terms and indexes beyond this are refused: nobody gets there by counting, and nothing overflows below.
+/// Maximum term or index accepted in a message. Real values never get this high, and the limit prevents arithmetic overflow.
 const NUMBER_MAX: u64 = u64::MAX >> 2;
 
-/// Whether a message has what its kind needs, so that no handler meets anything it can't be.
+/// Returns whether the message has valid values in the fields that its type requires, so that handlers can rely on them.
 fn well_formed(m: &Message) -> bool {
     use MessageType as T;
     let snapshot = m.snapshot.as_ref().map_or((0, 0), |s| (s.metadata.index, s.metadata.term));
@@ -232,7 +229,7 @@ fn well_formed(m: &Message) -> bool {
         T::MsgReadIndex | T::MsgReadIndexResp => m.entries.len() == 1,
         T::MsgTransferLeader => true,
         T::MsgStorageAppendResp | T::MsgStorageApplyResp => true,
-        // Without a term these would pass as local messages.
+        // Without a term, these messages would be mistaken for local ones.
         _ => m.term != 0,
     }
 }

@@ -1,20 +1,19 @@
-//! The stable part of the log, in memory.
+//! An in-memory copy of the durable part of the raft log.
 
 use api::raft::{ConfState, Entry, HardState, Snapshot};
 use std::collections::VecDeque;
 
-/// Entries behind a base, the newest snapshot to send, and the hard state a restart began with.
+/// Holds the durable log entries, the latest raft snapshot, and the hard state loaded at startup.
 ///
-/// Invariants: entries are contiguous from just behind the base; the base is what the log was cut back to, or the
-/// snapshot it began with.
+/// Entries are contiguous and start right after `base`, which is the last compacted entry or the snapshot from which the log starts.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryStorage {
     hard_state: HardState,
     snapshot: Snapshot,
-    /// Term and index before the first entry.
+    /// Term and index of the entry that precedes the first stored entry.
     base: (u64, u64),
     entries: VecDeque<Entry>,
-    /// Memory that the entries take.
+    /// Memory used by the entries, in bytes.
     bytes: usize,
 }
 
@@ -23,18 +22,18 @@ fn memory(entry: &Entry) -> usize {
 }
 
 impl MemoryStorage {
-    /// Empty: for a node that waits to be added.
+    /// Creates empty storage, as used by a node that has yet to join a cluster.
     pub fn new() -> MemoryStorage {
         MemoryStorage::default()
     }
 
-    /// Begins at a snapshot, with the hard state that the log holds.
+    /// Initializes the storage from a raft snapshot and the persisted hard state.
     pub fn restore(&mut self, snapshot: Snapshot, hard_state: HardState) {
         self.hard_state = hard_state;
         self.apply_snapshot(snapshot);
     }
 
-    /// Replaces everything before and at the snapshot, and all entries.
+    /// Discards all entries and restarts the log after `snapshot`.
     pub fn apply_snapshot(&mut self, snapshot: Snapshot) {
         self.base = (snapshot.metadata.term, snapshot.metadata.index);
         self.snapshot = snapshot;
@@ -42,47 +41,46 @@ impl MemoryStorage {
         self.bytes = 0;
     }
 
-    /// Makes a snapshot the one that is sent to followers which need entries that are gone. Entries stay.
+    /// Sets the raft snapshot to send to followers that need compacted entries. Entries are kept, and a snapshot older than the current one is ignored.
     ///
-    /// It should be at or past everything cut off by [`MemoryStorage::compact_behind`]: else it leads no follower
-    /// back into the log, and none is sent. An older one than the present is ignored.
+    /// The snapshot is sent only if it covers everything removed by [`MemoryStorage::compact`], because replication could not resume after it otherwise.
     pub fn set_snapshot(&mut self, snapshot: Snapshot) {
         if snapshot.metadata.index >= self.snapshot.metadata.index {
             self.snapshot = snapshot;
         }
     }
 
-    /// The newest snapshot.
+    /// Returns the latest raft snapshot.
     pub fn snapshot(&self) -> &Snapshot {
         &self.snapshot
     }
 
-    /// The snapshot to send, if there is one from which the log can go on.
+    /// Returns the latest raft snapshot if it is not empty and covers all compacted entries.
     pub(crate) fn snapshot_to_send(&self) -> Option<&Snapshot> {
         (!self.snapshot.is_empty() && self.snapshot.metadata.index >= self.base.1).then_some(&self.snapshot)
     }
 
-    /// The hard state that a restart begins with.
+    /// Returns the hard state that was loaded at startup.
     pub fn hard_state(&self) -> HardState {
         self.hard_state
     }
 
-    /// The configuration as of the newest snapshot.
+    /// Returns the configuration in the latest raft snapshot.
     pub fn conf_state(&self) -> &ConfState {
         &self.snapshot.metadata.conf_state
     }
 
-    /// Index of the first entry, or of the first to come.
+    /// Returns the index of the first entry, or of the next entry if the log is empty.
     pub fn first_index(&self) -> u64 {
         self.base.1 + 1
     }
 
-    /// Index of the last entry; the base's if there is none.
+    /// Returns the index of the last entry, or `first_index() - 1` if the log is empty.
     pub fn last_index(&self) -> u64 {
         self.base.1 + self.entries.len() as u64
     }
 
-    /// The term at an index; `None` outside the log.
+    /// Returns the term at `index`, or `None` if it is outside the log.
     pub fn term(&self, index: u64) -> Option<u64> {
         if index == self.base.1 {
             return Some(self.base.0);
@@ -91,10 +89,10 @@ impl MemoryStorage {
         self.entries.get(at as usize).map(|e| e.term)
     }
 
-    /// Adds entries, replacing what stands at their indexes and after.
+    /// Appends entries, first truncating the log at the index of the first one.
     ///
     /// # Panics
-    /// If they leave a gap: the core never makes one.
+    /// Panics if this would leave a gap, which entries from `RawNode` never do.
     pub fn append(&mut self, entries: &[Entry]) {
         self.extend(entries.iter().cloned());
     }
@@ -110,18 +108,18 @@ impl MemoryStorage {
         self.entries.extend(entries.inspect(|entry| self.bytes += memory(entry)));
     }
 
-    /// What the entries take, bytes.
+    /// Returns the memory used by the entries, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Entries `[low, high)` as far as they are there.
+    /// Iterates over the stored entries within `[low, high)`.
     pub(crate) fn range(&self, low: u64, high: u64) -> impl Iterator<Item = &Entry> {
         let at = |index: u64| (index.saturating_sub(self.first_index()) as usize).min(self.entries.len());
         self.entries.range(at(low)..at(high).max(at(low)))
     }
 
-    /// Entries `[low, high)`, up to `max_bytes` but at least one.
+    /// Returns the entries in `[low, high)`, limited to `max_bytes` except for the first.
     pub fn entries(&self, low: u64, high: u64, max_bytes: u64) -> Vec<Entry> {
         let mut bytes = 0;
         let mut found = Vec::new();
@@ -135,8 +133,7 @@ impl MemoryStorage {
         found
     }
 
-    /// Forgets entries that lie more than `keep` behind `index`, which must be applied, and then the oldest up to `index`
-    /// until the rest takes no more than `keep_bytes`.
+    /// Discards entries up to `index - keep`, and then further entries up to `index` while the log uses more than `keep_bytes`. `index` must have been applied.
     pub fn compact_behind(&mut self, index: u64, keep: u64, keep_bytes: usize) {
         let (to, last) = (index.saturating_sub(keep), index.min(self.last_index()));
         while self.base.1 < last

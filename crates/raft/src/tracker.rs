@@ -1,7 +1,6 @@
-//! The configuration in force and what is known of each of its members.
+//! Tracks the active configuration and each member's replication progress.
 //!
-//! Invariants: `progress` holds exactly the voters of both halves and the learners; a voter is no learner; who is
-//! in `learners_next` is a voter of the outgoing half.
+//! Invariants: `progress` contains exactly the incoming voters, outgoing voters and learners; no member is both a voter and a learner; every member of `learners_next` is an outgoing voter.
 
 use crate::inflights::Inflights;
 use crate::progress::Progress;
@@ -10,26 +9,26 @@ use api::raft::ConfState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// Who votes and who learns.
+/// The voters and learners of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberConfig {
-    /// Who decides.
+    /// Members that count toward the quorum.
     pub voters: JointConfig,
-    /// Whether a joint configuration is to be left as soon as it is applied.
+    /// Whether the leader leaves the joint configuration automatically once it is applied.
     pub auto_leave: bool,
-    /// Who gets entries but does not count.
+    /// Members that receive entries but do not count toward the quorum.
     pub learners: BTreeSet<u64>,
-    /// Voters of the outgoing half that become learners when the joint configuration is left.
+    /// Outgoing voters that become learners when the joint configuration is left.
     pub learners_next: BTreeSet<u64>,
 }
 
 impl MemberConfig {
-    /// Whether two majorities must agree.
+    /// Returns whether this is a joint configuration, in which two majorities must agree.
     pub fn is_joint(&self) -> bool {
         !self.voters.outgoing.is_empty()
     }
 
-    /// As it is stored and sent; ids ascend.
+    /// Converts the configuration to a `ConfState` with sorted IDs, for storage or transmission.
     pub fn conf_state(&self) -> ConfState {
         ConfState {
             voters: self.voters.incoming.to_vec(),
@@ -56,15 +55,15 @@ impl fmt::Display for MemberConfig {
     }
 }
 
-/// Each member's progress, by id.
+/// Replication progress by member ID.
 pub type ProgressMap = BTreeMap<u64, Progress>;
 
-/// The configuration, its members' progress, and the votes of the election under way.
+/// The configuration, each member's progress, and the votes of the current election.
 #[derive(Clone, Debug)]
 pub struct Tracker {
-    /// In force.
+    /// The active configuration.
     pub config: MemberConfig,
-    /// Of every member.
+    /// Replication progress of every voter and learner.
     pub progress: ProgressMap,
     votes: BTreeMap<u64, bool>,
     inflight_messages_max: usize,
@@ -72,7 +71,7 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// Without members; limits of each window, see [`Inflights::new`].
+    /// Creates a tracker without members. The limits apply to each follower; see [`Inflights::new`].
     pub fn new(inflight_messages_max: usize, inflight_bytes_max: u64) -> Tracker {
         Tracker {
             config: MemberConfig::default(),
@@ -87,24 +86,24 @@ impl Tracker {
         Inflights::new(self.inflight_messages_max, self.inflight_bytes_max)
     }
 
-    /// Whether `id` alone decides.
+    /// Returns whether `id` is the only voter.
     pub(crate) fn decides_alone(&self, id: u64) -> bool {
         let voters = &self.config.voters;
         voters.outgoing.is_empty() && voters.incoming.len() == 1 && voters.incoming.contains(id)
     }
 
-    /// Members other than `id`, ascending.
+    /// Returns the IDs of all members except `id`, in ascending order.
     pub(crate) fn others(&self, id: u64) -> Vec<u64> {
         self.progress.keys().copied().filter(|other| *other != id).collect()
     }
 
-    /// The index that a quorum has durably.
+    /// Returns the highest index that is durable on a quorum.
     pub(crate) fn committed(&self) -> u64 {
         let acked = |p: &Progress| if failpoint::mutant!("countedWhenSent") { p.next - 1 } else { p.match_index };
         self.config.voters.committed_index(|id| self.progress.get(&id).map(acked))
     }
 
-    /// Whether a quorum was heard of since the last check.
+    /// Returns whether a quorum has been active since the last check.
     pub(crate) fn quorum_active(&self) -> bool {
         let active = |id| self.progress.get(&id).map(|p| p.recent_active && !p.is_learner);
         self.config.voters.vote_result(active) == VoteResult::Won
@@ -114,7 +113,7 @@ impl Tracker {
         self.votes.clear();
     }
 
-    /// The first vote of a member counts.
+    /// Records a member's vote, unless it has already voted.
     pub(crate) fn record_vote(&mut self, id: u64, granted: bool) {
         self.votes.entry(id).or_insert(granted);
     }
@@ -123,7 +122,7 @@ impl Tracker {
         self.votes.contains_key(&id)
     }
 
-    /// Granted, rejected and the outcome. Votes of learners and strangers don't count.
+    /// Returns the numbers of granted and rejected votes, and the result. Votes from learners and non-members are ignored.
     pub(crate) fn tally_votes(&self) -> (usize, usize, VoteResult) {
         let (mut granted, mut rejected) = (0, 0);
         for (id, progress) in &self.progress {

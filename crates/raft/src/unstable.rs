@@ -1,18 +1,17 @@
-//! The part of the log that is not known to be durable: entries, and perhaps a snapshot that replaces all before.
+//! The tail of the log that is not yet durable: entries, and possibly a raft snapshot that replaces everything before them.
 //!
 //! ```text
 //!        offset          offset_in_progress         last + 1
-//!  stable │ handed out to be stored │ not handed out yet │
+//!  stable │      being written      │   not yet issued   │
 //! ```
-//! Invariants: entries are contiguous from `offset`; `offset ≤ offset_in_progress ≤ last + 1`; with a snapshot,
-//! `offset` is past its index, and no entry becomes stable before the snapshot does.
+//! Entries are contiguous from `offset`, and `offset ≤ offset_in_progress ≤ last + 1`. If there is a snapshot, `offset` is above its index, and no entry becomes stable before the snapshot does.
 
 use crate::MemoryStorage;
 use crate::logging::{Logs, note};
 use api::raft::{Entry, Snapshot};
 use std::collections::VecDeque;
 
-/// See the module's page.
+/// Log entries and a raft snapshot that are not yet known to be durable.
 #[derive(Debug)]
 pub(crate) struct Unstable {
     snapshot: Option<Snapshot>,
@@ -23,7 +22,7 @@ pub(crate) struct Unstable {
 }
 
 impl Unstable {
-    /// Nothing is unstable; the next entry has this index.
+    /// Creates an empty unstable log whose next entry has index `offset`.
     pub fn new(offset: u64) -> Unstable {
         Unstable {
             snapshot: None,
@@ -46,7 +45,7 @@ impl Unstable {
         self.offset + self.entries.len() as u64 - 1
     }
 
-    /// `None` outside; a snapshot knows its own.
+    /// Returns the term of the unstable entry or raft snapshot at `index`, if there is one.
     pub fn term(&self, index: u64) -> Option<u64> {
         match index.checked_sub(self.offset) {
             Some(at) => self.entries.get(at as usize).map(|e| e.term),
@@ -54,12 +53,12 @@ impl Unstable {
         }
     }
 
-    /// Entries from `low`, which must be at or past `offset`.
+    /// Iterates over the entries from index `low`, which must be at least `offset`.
     pub fn iter_from(&self, low: u64) -> impl Iterator<Item = &Entry> {
         self.entries.range((low - self.offset) as usize..)
     }
 
-    /// Entries to be stored that nobody was told of yet.
+    /// Returns the entries that have not yet been issued for writing.
     pub fn next_entries(&self) -> Vec<Entry> {
         self.iter_from(self.offset_in_progress).cloned().collect()
     }
@@ -68,19 +67,18 @@ impl Unstable {
         self.offset_in_progress <= self.last_index()
     }
 
-    /// The snapshot to be stored, if nobody was told of it yet.
+    /// Returns the raft snapshot if it has not yet been issued for writing.
     pub fn next_snapshot(&self) -> Option<&Snapshot> {
         self.snapshot.as_ref().filter(|_| !self.snapshot_in_progress)
     }
 
-    /// What `next_*` answered is being stored.
+    /// Marks everything returned by `next_entries` and `next_snapshot` as being written.
     pub fn accept_in_progress(&mut self) {
         self.offset_in_progress = self.last_index() + 1;
         self.snapshot_in_progress = self.snapshot.is_some();
     }
 
-    /// Adds entries; what stands at their indexes and after goes, even if it is being stored: the completion of
-    /// that carries another term and is ignored.
+    /// Appends entries, first truncating the log at the index of the first one. Entries being written may be truncated too; their storage response has a different term and is ignored.
     pub fn truncate_and_append(&mut self, entries: Vec<Entry>, logs: &mut Logs) {
         let Some(first) = entries.first().map(|e| e.index) else { return };
         let next = self.last_index() + 1;
@@ -97,14 +95,13 @@ impl Unstable {
         self.entries.extend(entries);
     }
 
-    /// A snapshot takes the place of everything.
+    /// Replaces all unstable entries with a raft snapshot.
     pub fn restore(&mut self, snapshot: Snapshot) {
         *self = Unstable::new(snapshot.metadata.index + 1);
         self.snapshot = Some(snapshot);
     }
 
-    /// The entry at `index`, of `term`, is durable, and so are all before it: they move to storage. Ignored if
-    /// another entry stands there by now: the one stored may have been overwritten (an "ABA" of terms).
+    /// Moves the entries up to `(index, term)` to `storage`, because they are now durable. Does nothing if that entry has been replaced since the write began.
     pub fn stable_to(&mut self, index: u64, term: u64, storage: &mut MemoryStorage, logs: &mut Logs) {
         let Some(own) = self.term(index) else {
             note!(logs, Info, "entry at index {index} missing from unstable log; ignoring");
@@ -126,13 +123,13 @@ impl Unstable {
         storage.extend(self.entries.drain(..count));
         self.offset = index + 1;
         self.offset_in_progress = self.offset_in_progress.max(self.offset);
-        // A burst's room is not kept for ever.
+        // Release the capacity left over from a burst of entries.
         if self.entries.is_empty() && self.entries.capacity() > 4096 {
             self.entries.shrink_to(64);
         }
     }
 
-    /// The snapshot at `index` is durable: it moves to storage. Ignored if a newer one took its place.
+    /// Moves the raft snapshot at `index` to `storage`, because it is now durable. Does nothing if a newer snapshot has replaced it.
     pub fn stable_snapshot_to(&mut self, index: u64, storage: &mut MemoryStorage) {
         if let Some(snapshot) = self.snapshot.take_if(|s| s.metadata.index == index) {
             self.snapshot_in_progress = false;

@@ -1,5 +1,4 @@
-//! Answers on the wire: messages with their prefix, one of them or a stream, then the trailers that tell how the call
-//! ended. Calls that are refused have only headers.
+//! Encodes gRPC responses: one or more length-prefixed messages, followed by trailers with the call's status. A rejected call gets a trailers-only response.
 
 use crate::budget::{Claim, guarded};
 use crate::courtesy::{Courtesy, PIECE};
@@ -20,18 +19,18 @@ use store::EncodedRange;
 use tokio_stream::Stream;
 use tonic::{Code, Status};
 
-/// Bytes of a stream's messages that are sent together when they are there together.
+/// Target size in bytes of a batch of stream messages. Messages that are ready at the same time are sent together.
 pub(crate) const TOGETHER: usize = 32 << 10;
 
-/// Bytes of a unary answer above which it gives way to calls: more than the largest value has, unless the operator allows larger ones.
+/// Size in bytes above which a unary response is throttled in favor of other calls. It exceeds the default maximum value size.
 const LONG: usize = 2 << 20;
-/// Bytes of a message at most: grpc-go's clients and servers take no more.
+/// Maximum message size in bytes that grpc-go clients and servers accept.
 const MESSAGE_MAX: usize = i32::MAX as usize;
 
 const GRPC_ENCODING: HeaderName = HeaderName::from_static("grpc-encoding");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
-/// A call's answer that went well so far.
+/// Builds the HTTP response for a call that has not failed so far. The final status follows in the trailers of `body`.
 pub(crate) fn answered(content_type: HeaderValue, gzip: bool, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     let mut headers = HeaderMap::with_capacity(2);
@@ -43,7 +42,7 @@ pub(crate) fn answered(content_type: HeaderValue, gzip: bool, body: Body) -> Res
     response
 }
 
-/// A call's answer where there is no message.
+/// Builds a trailers-only response for a call that failed before producing a message.
 pub(crate) fn refused(code: StatusCode, content_type: HeaderValue, why: &Status) -> Response<Body> {
     let mut response = Response::new(Body::Empty);
     *response.status_mut() = code;
@@ -54,7 +53,7 @@ pub(crate) fn refused(code: StatusCode, content_type: HeaderValue, why: &Status)
     response
 }
 
-/// The response of a stream that ended before its first message: as in grpc-go, there is only a head.
+/// Converts `response` to a trailers-only response, as grpc-go does for a stream that ends before its first message.
 pub(crate) fn ended(mut response: Response<Body>, trailers: HeaderMap) -> Response<Body> {
     response.headers_mut().remove(GRPC_ENCODING);
     response.headers_mut().extend(trailers);
@@ -69,7 +68,7 @@ fn trailers(why: &Status) -> HeaderMap {
 }
 
 fn tell(why: &Status, fields: &mut HeaderMap) {
-    // Texts are escaped: only metadata could fail, and there is none.
+    // This cannot fail: the status message is percent-encoded, and the status has no metadata.
     let outcome = why.add_header(fields);
     debug_assert!(outcome.is_ok(), "{why}");
 }
@@ -80,14 +79,14 @@ fn fine() -> HeaderMap {
     trailers
 }
 
-/// A message with its prefix.
+/// Encodes `message` with its gRPC length prefix.
 pub(crate) fn frame(message: &(impl Message + 'static), gzip: bool) -> Result<Bytes, Status> {
     let mut out = Vec::new();
     append(&mut out, message, gzip)?;
     Ok(out.into())
 }
 
-/// Adds a message with its prefix, or nothing where it can't be sent. As grpc-go: an empty message is never compressed.
+/// Appends `message` and its length prefix to `out`. On error, `out` is unchanged. As in grpc-go, an empty message is never compressed.
 pub(crate) fn append(out: &mut Vec<u8>, message: &(impl Message + 'static), gzip: bool) -> Result<(), Status> {
     let length = message.encoded_len();
     if gzip && length > 0 {
@@ -97,7 +96,7 @@ pub(crate) fn append(out: &mut Vec<u8>, message: &(impl Message + 'static), gzip
     }
     let prefix = sendable(length)?.to_be_bytes();
     match out.is_empty() {
-        // Most often it is the only one.
+        // Most buffers hold a single message, so do not over-allocate.
         true => out.reserve_exact(PREFIX + length),
         false => out.reserve(PREFIX + length),
     }
@@ -107,7 +106,7 @@ pub(crate) fn append(out: &mut Vec<u8>, message: &(impl Message + 'static), gzip
     Ok(())
 }
 
-/// The same of a message whose fields are encoded already.
+/// Appends a length-prefixed message that consists of the already encoded `chunks`.
 pub(crate) fn append_pieces(out: &mut Vec<u8>, pieces: &[&[u8]], gzip: bool) -> Result<(), Status> {
     let length: usize = pieces.iter().map(|piece| piece.len()).sum();
     if gzip && length > 0 {
@@ -117,7 +116,7 @@ pub(crate) fn append_pieces(out: &mut Vec<u8>, pieces: &[&[u8]], gzip: bool) -> 
     append_begin(out, pieces, 0)
 }
 
-/// Adds the prefix and the first pieces of a message that is not packed, and of which so many bytes follow.
+/// Appends the length prefix and the first `chunks` of an uncompressed message. The caller sends the remaining `rest` bytes.
 pub(crate) fn append_begin(out: &mut Vec<u8>, pieces: &[&[u8]], rest: usize) -> Result<(), Status> {
     let length = sendable(pieces.iter().map(|piece| piece.len()).sum::<usize>() + rest)?;
     out.put_u8(0);
@@ -144,28 +143,27 @@ fn sendable(length: usize) -> Result<u32, Status> {
         let text = format!("grpc: trying to send message larger than max ({length} vs. {MESSAGE_MAX})");
         return Err(Status::resource_exhausted(text));
     }
-    // As many bits.
+    // The cast is lossless because `MESSAGE_MAX` fits in 32 bits.
     Ok(length as u32)
 }
 
-/// The body of a response.
+/// The body of a gRPC or plain HTTP response.
 pub(crate) enum Body {
     Empty,
-    /// Not gRPC's: nothing follows.
+    /// A plain HTTP body, which has no trailers.
     Text(Bytes),
-    /// One message, prefix included, which [`Body::split_long`] has split if it is long; `None` once it is sent and its trailers are
-    /// not.
+    /// A single length-prefixed message, or `None` once it is sent and only the trailers remain. [`Body::split_large`] converts a large one to `Chunked`.
     Message(Option<Bytes>),
-    /// One large message, prefix included, a frame each.
+    /// A single large length-prefixed message, sent as one body frame per chunk.
     Pieces(Box<Pieces>),
     Stream(Box<dyn Flow>),
 }
 
-/// A long message on its way.
+/// A large message that is being sent in chunks.
 pub(crate) struct Pieces {
-    /// The next one, of at most so many bytes; empty at the end.
+    /// Returns the next chunk of at most the given number of bytes, or an empty chunk at the end.
     take: Box<dyn FnMut(usize) -> Bytes + Send>,
-    /// Of all of them.
+    /// Total size of all chunks in bytes.
     bytes: usize,
     courtesy: Option<Courtesy>,
 }
@@ -180,11 +178,11 @@ impl Pieces {
     }
 }
 
-/// A stream of answers.
+/// The body of a streaming response.
 pub(crate) trait Flow: Send {
-    /// Until it is known how the response begins. As in grpc-go, its head goes with the first message, and with the end
-    /// where there is none; but it goes alone where no answer is on its way. Answers the trailers of a stream that
-    /// ended.
+    /// Completes when the response headers can be sent. Returns the trailers if the stream ended without a message.
+    ///
+    /// As in grpc-go, the headers wait for the first message or the end of the stream. If no response is pending, however, they are sent immediately.
     fn poll_head(&mut self, cx: &mut Context<'_>) -> Poll<Option<HeaderMap>>;
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Frame<Bytes>>>;
@@ -193,12 +191,12 @@ pub(crate) trait Flow: Send {
 }
 
 impl Body {
-    /// A message and the trailers of a call that went well.
+    /// Creates a body that sends `message`, followed by trailers with status OK.
     pub fn of(message: &(impl Message + 'static), gzip: bool) -> Result<Body, Status> {
         frame(message, gzip).map(Body::message)
     }
 
-    /// The same of a message that has its prefix.
+    /// Creates a body that sends an already length-prefixed message, followed by trailers with status OK.
     pub fn message(framed: Bytes) -> Body {
         Body::Message(Some(framed))
     }
@@ -208,7 +206,7 @@ impl Body {
         Body::Pieces(Box::new(Pieces { take: Box::new(take), bytes, courtesy }))
     }
 
-    /// Splits a long message into chunks.
+    /// Converts a message that is larger than one chunk to a chunked body.
     pub fn split_long(&mut self) {
         if let Body::Message(Some(framed)) = self
             && framed.len() > PIECE
@@ -231,7 +229,7 @@ impl Body {
         }
     }
 
-    /// Bytes of its one message.
+    /// Returns the size in bytes of a unary response message without its prefix, or 0 for other bodies.
     pub fn message_bytes(&self) -> u64 {
         let framed = match self {
             Body::Message(Some(framed)) => framed.len(),
@@ -241,7 +239,7 @@ impl Body {
         framed.saturating_sub(PREFIX) as u64
     }
 
-    /// The same of a message that is encoded already.
+    /// Creates a body that sends a pre-encoded range response, followed by trailers with status OK.
     pub fn of_encoded(mut message: EncodedRange, gzip: bool) -> Result<Body, Status> {
         if gzip {
             let mut out = Vec::new();
@@ -297,31 +295,31 @@ impl http_body::Body for Body {
     }
 }
 
-/// What a stream's answer needs besides its messages.
+/// Per-call settings and state that a streaming response takes over.
 pub(crate) struct Terms {
     pub gzip: bool,
-    /// What ends the stream if it does not end by itself.
+    /// The conditions that terminate the stream early, such as its deadline.
     pub end: End,
-    /// The memory of the request, which the stream may keep until it ends.
+    /// The memory budget claimed for the request, which the stream may retain until it ends.
     pub claim: Claim,
     pub counted: Option<Counted>,
 }
 
-/// Messages as a body, until they end or have to.
+/// A response body that encodes a stream of messages until the stream ends or is canceled.
 pub(crate) struct Streamed<S, T> {
     phase: Phase<S>,
     append: Append<T>,
-    /// What was there when the head went.
+    /// Encoded messages that have not been sent yet, such as those collected while waiting to send the headers.
     data: Vec<u8>,
-    /// The end of the last message in `data`, where that was too long to be copied.
+    /// The tail of the last message in `data`, if it was too large to copy.
     rest: Bytes,
-    /// Bytes that were gathered last time: room for as many is taken at once, when there is something for it.
+    /// Size in bytes of the previous batch. Used to preallocate the next batch when its first message arrives.
     usual: usize,
-    /// What is being handed to the connection.
+    /// The bytes currently being passed to the connection.
     sending: Bytes,
-    /// Of what takes several pieces: a watcher that catches up and a RangeStream have one such message after the other.
+    /// Throttles messages that span several chunks. Unsynced watchers and RangeStream produce many of these in a row.
     courtesy: Courtesy,
-    /// Whether an answer is on its way.
+    /// Returns whether the stream has a request in flight whose response is expected soon.
     soon: fn(&S) -> bool,
     has_responded: bool,
     gzip: bool,
@@ -330,12 +328,12 @@ pub(crate) struct Streamed<S, T> {
     counted: Option<Counted>,
 }
 
-/// Adds a message with its prefix, but for the end of it that it answers; the flag asks for gzip.
+/// Appends a length-prefixed message to the buffer, compressed with gzip if the flag is set. Returns the tail of the message that was not copied and must be sent after the buffer.
 type Append<T> = fn(&T, &mut Vec<u8>, bool) -> Result<Bytes, Status>;
 
 enum Phase<S> {
     Flowing(S),
-    /// Trailers to come.
+    /// The stream has ended with this status, but the trailers are not sent yet.
     Ended(Status),
     Over,
 }
@@ -349,7 +347,7 @@ where
         Streamed::answering(messages, |_| false, terms)
     }
 
-    /// A body that knows from `soon` when an answer is on its way.
+    /// Creates a streaming body that calls `response_pending` to check whether a response is expected soon.
     pub fn answering(messages: S, soon: fn(&S) -> bool, terms: Terms) -> Body {
         Streamed::appending(
             messages,
@@ -365,7 +363,7 @@ where
     S: Stream<Item = Result<T, Status>> + Unpin + Send + 'static,
     T: 'static,
 {
-    /// A body of messages that are encoded in their own way.
+    /// Creates a streaming body whose messages are encoded by the custom function `append`.
     pub fn appending(messages: S, append: Append<T>, soon: fn(&S) -> bool, terms: Terms) -> Body {
         let Terms { gzip, end, claim, counted } = terms;
         let phase = Phase::Flowing(messages);
@@ -386,7 +384,7 @@ where
         }))
     }
 
-    /// Gathers what is there, or learns the end.
+    /// Encodes the messages that are ready, or detects the end of the stream. Returns `NotReady` if there is neither.
     fn advance(&mut self, cx: &mut Context<'_>) -> Result<(), Waits> {
         let Phase::Flowing(messages) = &mut self.phase else { return Ok(()) };
         if let Poll::Ready(why) =
@@ -407,7 +405,7 @@ where
         Ok(())
     }
 
-    /// The trailers of a stream that has ended.
+    /// Returns the trailers if the stream has ended, and records its status in the metrics.
     fn trailers(&mut self) -> Option<HeaderMap> {
         if let (Phase::Ended(why), Some(counted)) = (&self.phase, &mut self.counted) {
             match why.code() {
@@ -426,7 +424,7 @@ where
     }
 }
 
-/// There is nothing yet; whether there is soon.
+/// Indicates that a stream has no message ready, and whether a response is expected soon.
 struct Waits {
     soon: bool,
 }
@@ -476,7 +474,7 @@ where
     }
 }
 
-/// Messages with their prefixes, and their bytes without.
+/// Returns the number of length-prefixed messages in `framed`, and their total size in bytes without prefixes.
 fn tally(mut framed: &[u8]) -> (u64, u64) {
     let (mut messages, mut bytes) = (0, 0);
     while let Some(([_, length @ ..], rest)) = framed.split_first_chunk::<PREFIX>() {
@@ -487,7 +485,7 @@ fn tally(mut framed: &[u8]) -> (u64, u64) {
     (messages, bytes)
 }
 
-/// Adds the messages that are there, up to [`TOGETHER`]; ready with the stream's end.
+/// Appends ready messages to `data` until it reaches [`BATCH_BYTES`]. Completes with the final status when the stream ends.
 fn gather<S, T>(
     messages: &mut S,
     append: Append<T>,
@@ -506,7 +504,7 @@ where
                     Ok(end) => *rest = end,
                     Err(why) => return Poll::Ready(why),
                 }
-                // Packing takes its time, and what it makes says nothing of how much that was.
+                // Compress one message per batch, because the output size does not bound the CPU time spent.
                 if gzip {
                     return Poll::Pending;
                 }

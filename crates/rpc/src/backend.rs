@@ -1,4 +1,4 @@
-//! What the doors need of the member behind them. The driver (crate `etcd`) implements it; tests have their own.
+//! The interface through which the gRPC and HTTP handlers access the local member. The `etcd` crate implements it, and tests use fakes.
 
 use crate::metrics::Figures;
 use crate::spans::Span;
@@ -12,24 +12,22 @@ use std::sync::atomic::AtomicUsize;
 use store::watch::Burst;
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Who calls, as far as the transport knows.
+/// The credentials and tracing context that the transport extracted from a call.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     /// Metadata `token`, else `authorization`, without a leading `Bearer `. It is shared because it can be
     /// megabytes long and accompanies every message of a stream.
     pub token: Option<Arc<str>>,
-    /// The common name of the certificate that the client showed, verified, where certificates stand for users
-    /// (`--client-cert-auth`). Not of calls that come through the gateway: those show the gateway's own.
+    /// The common name of the verified client certificate, if `--client-cert-auth` is enabled. Not set for calls through the gRPC gateway, because those present the gateway's own certificate.
     pub common_name: Option<String>,
-    /// Takes the place of the credentials in the internal calls of a long wait, which may outlast a token. Never set from a
-    /// client's request.
+    /// An already authenticated identity that replaces the credentials in the internal calls of a long wait, which may outlast the token. Never set from a client's request.
     pub principal: Option<Who>,
     /// The span of the call, if it is sampled for distributed tracing.
     pub span: Option<Arc<dyn Span>>,
 }
 
 impl Caller {
-    /// Returns a caller that has already been authenticated as `who`.
+    /// Returns a caller that has already been authenticated as `principal`.
     pub(crate) fn authenticated(who: Who) -> Caller {
         Caller { principal: Some(who), ..Caller::default() }
     }
@@ -42,68 +40,69 @@ impl Caller {
     }
 }
 
-/// The answer of a unary call; a dropped sender means that the member stopped.
+/// Receives the result of a unary call. A dropped sender means that the member stopped.
 pub type Answer = oneshot::Receiver<Result<Response, api::Error>>;
 
 /// The messages of a finite stream, produced only when the transport polls for them. An error ends the stream.
 pub type Pieces<T> = BoxStream<'static, Result<T, api::Error>>;
 
-/// A watch stream: requests in, responses out. Dropping either end closes the stream at the member.
+/// The request and response channels of a watch stream. Dropping either one closes the stream in the member.
 pub struct WatchStream {
-    /// Bounded: the transport stops reading from the client while it is full.
+    /// Bounded channel for watch requests. The transport stops reading from the client while it is full.
     pub requests: mpsc::Sender<pb::WatchRequest>,
-    /// In order; ends when the member stops.
+    /// Watch responses, in order. The channel closes when the member stops.
     pub responses: mpsc::Receiver<Told>,
-    /// How many responses the transport has taken since the member looked last.
+    /// Number of responses that the transport has consumed since the member last read this counter.
     pub taken: Arc<AtomicUsize>,
 }
 
-/// What a watch stream is told.
+/// A message from the member to a watch stream.
 #[derive(Debug)]
 pub enum Told {
     Response(pb::WatchResponse),
-    /// As many as it has watchers.
+    /// A batch that expands to one response for each of its watchers.
     Burst(Burst),
     /// The stream's credentials were revoked, or authentication was enabled and it has none. Nothing follows.
     Revoked(api::Error),
 }
 
-/// The member, as seen by the services.
+/// The operations of the local etcd member that the client-facing services use.
 pub trait Member: Send + Sync + 'static {
-    /// Unary calls, and each message of a keepalive stream.
+    /// Submits a unary request, or one request of a LeaseKeepAlive stream.
     fn call(&self, caller: Caller, request: Request) -> Answer;
-    /// KV.RangeStream: chunks.
+    /// Serves `KV.RangeStream`, which returns a range in chunks.
     fn range_stream(
         &self,
         caller: Caller,
         request: pb::RangeRequest,
         owner: crate::Owner,
     ) -> Pieces<pb::RangeStreamResponse>;
-    /// Maintenance.Snapshot: image chunks, then the digest; headers absent.
+    /// Serves `Maintenance.Snapshot`: the chunks of a database snapshot, followed by its digest. The responses have no header.
     fn snapshot(&self, caller: Caller) -> Pieces<pb::SnapshotResponse>;
+    /// Opens a watch stream for `caller`.
     fn watch(&self, caller: Caller) -> WatchStream;
     /// Resolves the caller's credentials to a principal.
     fn authenticate(&self, caller: Caller) -> BoxFuture<'static, Who>;
-    /// Completes with the reason once `who` may no longer write `key`.
+    /// Completes with the reason once `principal` may no longer write `key`.
     fn write_revoked(&self, who: Who, key: Bytes) -> BoxFuture<'static, api::Error>;
-    /// `true` while a leader is known; changes are seen by waiting on it.
+    /// Returns a channel whose value is `true` while the member knows a leader.
     fn leader_known(&self) -> watch::Receiver<bool>;
-    /// Whether the member started a moment ago and may not have heard of its leader yet. One of Go's serves nobody then.
+    /// Returns whether the member has just started and may not know the leader yet. Go etcd does not serve clients during this phase.
     fn is_coming_up(&self) -> bool;
-    /// Health of service "": SERVING or not.
+    /// Returns a channel whose value is `true` while the overall gRPC health status (service `""`) is `SERVING`.
     fn serving(&self) -> watch::Receiver<bool>;
-    /// Whether the member is a learner: it serves little (semantics.md 11.9).
+    /// Returns whether the member is a learner. A learner rejects most client requests.
     fn is_learner(&self) -> bool;
-    /// Whether users have to say who they are.
+    /// Returns whether authentication is enabled.
     fn is_auth_enabled(&self) -> bool;
-    /// Cluster version and storage version, as `GET /version` shows them.
+    /// Returns the cluster version and the storage version for `GET /version`.
     fn versions(&self) -> (String, String);
-    /// Alarms that are raised, in the newest state.
+    /// Returns the active alarms in the latest state.
     fn alarms(&self) -> Vec<pb::AlarmMember>;
-    /// A read of the member's own, as root: that it is answered says that the member is well.
+    /// Performs an internal read as root for health checks. A successful response means that the member is healthy.
     fn probe(&self, serializable: bool) -> Answer;
-    /// Levels for metrics, as of now.
+    /// Returns the current values of the member's gauges for the metrics endpoint.
     fn figures(&self) -> Figures;
-    /// Cluster id, member id: for headers that the transport itself has to fill.
+    /// Returns the cluster ID and the member ID, for response headers that the transport fills in.
     fn identity(&self) -> (u64, u64);
 }

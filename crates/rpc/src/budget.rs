@@ -49,11 +49,11 @@ const CLIENT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Limit of each budget in bytes. With the reserve, a budget holds about 1 GiB.
 const LIMIT: usize = 864 << 20;
 
-/// Larger than the backlog that the WAL accepts, so that a burst which the member can take is not refused here.
+/// Memory budget for in-flight requests. It is larger than the backlog that the WAL accepts, so that a burst which the member can handle is not rejected here.
 static REQUESTS: Budget = Budget::new(LIMIT);
-/// Enough for about 2.5 million watchers.
+/// Memory budget for watchers and stream queues. It is enough for about 2.5 million watchers.
 static STREAM_STATE: Budget = Budget::new(LIMIT);
-/// Enough for about 100,000 streams.
+/// Memory budget for open streams and connection buffers. It is enough for about 100,000 streams.
 pub(crate) static CONNECTIONS: Budget = Budget::new(LIMIT);
 
 /// The client connection to which memory is attributed. Clones refer to the same connection.
@@ -62,7 +62,7 @@ pub struct Owner(Arc<OwnerState>);
 
 #[derive(Debug, Default)]
 struct OwnerState {
-    /// `None` for a Unix socket.
+    /// The client's address, or `None` for a Unix socket.
     remote: Option<SocketAddr>,
     is_evicted: AtomicBool,
     is_yielding: AtomicBool,
@@ -153,7 +153,7 @@ impl Owner {
     }
 }
 
-/// A number of bytes that claims share.
+/// A memory limit in bytes that is shared by the claims of all client connections.
 #[derive(Debug)]
 pub(crate) struct Budget {
     limit: usize,
@@ -254,7 +254,7 @@ impl Budget {
     }
 }
 
-/// A part of a budget, released on drop.
+/// A reservation of bytes in a memory budget, released on drop.
 #[derive(Debug, Default)]
 pub(crate) struct Claim {
     owner: Owner,
@@ -266,7 +266,7 @@ pub(crate) struct Claim {
 struct Share {
     budget: &'static Budget,
     bytes: usize,
-    /// Starts when the call first waits for its client.
+    /// Timeout for a slow client. It starts when the call first waits for request data.
     timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -342,7 +342,7 @@ impl Claim {
             ready!(timer.as_mut().poll(cx));
             if share.budget.total() > share.budget.limit / 2 {
                 return Poll::Ready(Status::unavailable(
-                    "oxetcd: the request took too long to arrive while others need its memory: send it again, and at once",
+                    "oxetcd: timed out receiving the request while the server is low on request memory; retry and send the request without pausing",
                 ));
             }
             timer.as_mut().reset(Instant::now() + CLIENT_TIMEOUT);

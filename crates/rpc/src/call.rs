@@ -1,13 +1,12 @@
-//! One call: the future that hyper makes a task of. It is kept small, since it is moved into that task; what is rare
-//! is boxed.
+//! The future that serves a single call. hyper moves it into a new task, so it is kept small and rare states are boxed.
 //!
 //! ```text
-//! Reading ─request─► Asked (the member answers) ──► Ending ─end of the requests─► response
-//!    │  └──────────► Served (a service of ours does) ─┘
-//!    └─ end of the requests ─► a stream's response            End may cut in anywhere
+//! Reading ─request─► AwaitingMember ──► Ending ─client half-closes─► response
+//!    │  └──────────► AwaitingService ───┘
+//!    └─ client half-closes ─► streaming response
 //! ```
 //!
-//! A response that overtook the end of its request would make h2 reset the stream, which some clients report as an error.
+//! Cancellation can interrupt any state. The response waits for the client's half-close because h2 would otherwise reset the stream, which some clients report as an error.
 
 use crate::answers::{Body, Terms, answered, ended, refused};
 use crate::backend::{Answer, Caller, Member};
@@ -38,36 +37,36 @@ const END_TIMEOUT: Duration = Duration::from_millis(500);
 /// Size in bytes above which decoding or encoding a message is followed by a yield to other connections.
 const EXPENSIVE: usize = 512 << 10;
 
-/// A call on its way to its response.
+/// A future that resolves to the HTTP response of one call.
 pub(crate) struct Call<M: Member>(State<M>);
 
 #[expect(
     clippy::large_enum_variant,
-    reason = "nearly every call is of the largest; a box would cost each an allocation"
+    reason = "nearly every call uses the largest variant, so boxing it would add an allocation per call"
 )]
 enum State<M: Member> {
-    /// `None` once it was taken.
+    /// The response is ready. `None` after the future has returned it.
     Answered(Option<Response<Body>>),
-    /// … and a stream, whose head may have to wait.
+    /// A streaming response whose headers may have to wait for the first message.
     Opened(Option<Response<Body>>),
     Working(Working<M>),
-    /// Not gRPC's, and rare.
+    /// A plain HTTP request. Its future is boxed because such requests are rare.
     Boxed(Pin<Box<dyn Future<Output = Response<Body>> + Send>>),
 }
 
-/// A call whose response is not there yet.
+/// A gRPC call whose response is not ready yet.
 pub(crate) struct Working<M: Member> {
     pub port: Arc<Port<M>>,
     pub method: &'static Method<M>,
-    /// The response's.
+    /// The content type of the response.
     pub content_type: HeaderValue,
     pub gzip: bool,
-    /// `None` once a stream's response has taken it.
+    /// The conditions that cancel the call. `None` after they were moved into a streaming response.
     pub end: Option<End>,
     pub counted: Option<Counted>,
-    /// For the log, should it take long.
+    /// Request and response details for the slow request log.
     pub told: Remembered,
-    /// What the member was asked.
+    /// The request type under which the call's duration is recorded, if any.
     pub asked: Option<Kinds>,
     pub messages: Messages,
     pub step: Step,
@@ -76,12 +75,12 @@ pub(crate) struct Working<M: Member> {
 pub(crate) enum Step {
     Reading {
         caller: Caller,
-        /// The request of a call that has a stream for an answer: the end of the requests is still to come.
+        /// The request of a server-streaming call, held until the client half-closes the stream.
         first: Option<Bytes>,
     },
     /// Waiting for the member. A read keeps its caller, because it may have to be repeated.
     Asked(Answer, Option<Caller>),
-    /// A read whose result was discarded is waiting for its turn, see [`crate::responses`].
+    /// A read whose result was discarded under memory pressure is waiting to be retried; see [`crate::responses`].
     Repeating(Pin<Box<dyn Future<Output = Result<Body, Status>> + Send>>),
     Served(Work),
     /// The response is ready, and waits up to [`END_TIMEOUT`] for the client to end its side.
@@ -144,20 +143,20 @@ impl<M: Member> Future for Call<M> {
 }
 
 fn taken(response: &mut Option<Response<Body>>) -> Response<Body> {
-    response.take().expect("a future is not polled after it was ready")
+    response.take().expect("future polled after completion")
 }
 
 impl<M: Member> Working<M> {
     fn count(&mut self, outcome: &Result<Body, Status>) {
-        // A stream's body counts for itself.
+        // A streaming body records its own metrics.
         let Some(counted) = &mut self.counted else { return };
         if let Some(kind) = self.asked {
-            // As etcd: what the store refused was answered all the same.
+            // As in Go etcd, a write that the store rejected still counts as a successful request.
             let lost = |why: &Status| {
                 matches!(why.code(), Code::Unavailable | Code::DeadlineExceeded | Code::Unknown | Code::Internal)
             };
             let read = matches!(kind, Kinds::Range | Kinds::ReadonlyTxn);
-            // A transaction of reads that its caller may not have is well to etcd.
+            // Go etcd also counts a read-only transaction that fails authorization as successful.
             let forbidden = |why: &Status| {
                 let codes = [Code::PermissionDenied, Code::Unauthenticated, Code::InvalidArgument];
                 kind == Kinds::ReadonlyTxn && codes.contains(&why.code())
@@ -172,7 +171,7 @@ impl<M: Member> Working<M> {
                 counted.end(Code::Ok);
             }
             Err(why) => {
-                // As etcd counts: what its service refuses is a message, what can't be read is none.
+                // Match Go etcd's message counters: an error from the service counts as a message, but an unreadable request does not.
                 if !self.method.kind.is_stream() && !matches!(self.step, Step::Reading { .. }) {
                     counted.refused();
                 }
@@ -183,7 +182,7 @@ impl<M: Member> Working<M> {
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<Body, Status>> {
-        // A call whose time is over is not begun.
+        // Check for cancellation first, so that an expired call never starts.
         if let Some(end) = &mut self.end
             && let Poll::Ready(why) = end.poll(cx)
         {
@@ -196,7 +195,7 @@ impl<M: Member> Working<M> {
                     ready!(only(&mut self.messages, first, cx))
                 }
                 Step::Reading { .. } => ready!(self.messages.poll_message(cx)).map_err(unreadable).and_then(
-                    // grpc-go's word for nothing, where it reads the one request of a unary call.
+                    // grpc-go returns this error for a unary call without a request message.
                     |message| message.ok_or_else(|| Status::unknown("EOF")),
                 ),
                 Step::Asked(answer, reader) => {
@@ -226,7 +225,7 @@ impl<M: Member> Working<M> {
                     if self.messages.poll_end(cx).is_pending() {
                         ready!(timer.get_or_insert_with(|| Box::pin(sleep(END_TIMEOUT))).as_mut().poll(cx));
                     }
-                    return Poll::Ready(answer.take().expect("a future is not polled after it was ready"));
+                    return Poll::Ready(answer.take().expect("future polled after completion"));
                 }
             };
             match message.and_then(|message| self.begin(message)) {
@@ -237,7 +236,7 @@ impl<M: Member> Working<M> {
         }
     }
 
-    /// The request is there. Answers the body where that is a stream.
+    /// Starts handling the complete request `message`. Returns the response body if the method is server-streaming.
     fn begin(&mut self, message: Bytes) -> Result<Option<Body>, Status> {
         let services = &self.port.services;
         let caller = match &mut self.step {
@@ -265,12 +264,12 @@ impl<M: Member> Working<M> {
                 Step::Served(serve(services, caller, message, self.gzip).map_err(|e| malformed(&e))?)
             }
             Kind::Many(open) => {
-                let end = self.end.take().expect("a stream begins once");
+                let end = self.end.take().expect("a streaming response is started only once");
                 let (claim, counted) = (self.messages.take_claim(), self.counted.take());
                 let terms = Terms { gzip: self.gzip, end, claim, counted };
                 return open(services, caller, message, terms).map(Some).map_err(|e| crate::streams::malformed(&e));
             }
-            Kind::Both(_) => return Err(Status::internal("a stream of requests has no first one")),
+            Kind::Both(_) => return Err(Status::internal("bidirectional stream was dispatched as a single-request call")),
         };
         Ok(None)
     }
@@ -297,7 +296,7 @@ impl<M: Member> Working<M> {
         }
     }
 
-    /// Returns the body for a response that cannot be produced again.
+    /// Returns the body for a response that cannot be discarded and recomputed under memory pressure.
     fn undelayed(&self, framed: Bytes) -> Result<Body, Status> {
         self.yield_after(framed.len());
         responses::undelayed(self.messages.owner(), framed).map(Body::message)
@@ -356,7 +355,7 @@ fn encode<M: Member>(
     }
 }
 
-/// Whether a request was refused before its keys were looked at or the log had it: etcd does not measure those.
+/// Returns whether the request was rejected before it was executed or proposed. Go etcd records no duration for such requests.
 fn is_turned_away(kind: Kinds, why: &api::Error) -> bool {
     use api::Error as E;
     match why {
@@ -371,7 +370,7 @@ fn is_turned_away(kind: Kinds, why: &api::Error) -> bool {
     }
 }
 
-/// What etcd's metrics call a request: of those that the store answers.
+/// Returns the request type used in Go etcd's request duration metric, or `None` if the store does not serve the request.
 fn kind_of(request: &server::Request) -> Option<Kinds> {
     use server::Request;
     Some(match request {
@@ -419,7 +418,7 @@ fn kind_of(request: &server::Request) -> Option<Kinds> {
     })
 }
 
-/// The one request of a call that has a stream for an answer, once the client said that there is no other.
+/// Reads the single request of a server-streaming call. Completes once the client has half-closed the stream.
 fn only(messages: &mut Messages, first: &mut Option<Bytes>, cx: &mut Context<'_>) -> Poll<Result<Bytes, Status>> {
     loop {
         let kept = first.as_ref().map_or(0, Bytes::len);

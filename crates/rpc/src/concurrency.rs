@@ -1,4 +1,4 @@
-//! The Lock and Election services, built on the member's own KV and Watch (reference/semantics.md 12 and 13).
+//! The Lock and Election services, implemented on top of the local member's KV and Watch services.
 //!
 //! Each waiter holds a key below the name, and the oldest key wins. A wait succeeds only if a linearizable read finds no
 //! older key and a later one finds the waiter's own key with its original create revision.
@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 
-/// TTL in seconds of the lease that is granted when the caller brings none (etcd's `defaultSessionTTL`).
+/// TTL in seconds of the lease that is granted when the request specifies none (Go etcd's `defaultSessionTTL`).
 const SESSION_TTL: i64 = 60;
 /// Delay before repeating a request that failed because there is no leader or the member is overloaded.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -80,7 +80,7 @@ async fn next_events(stream: &mut WatchStream) -> Result<Option<pb::WatchRespons
             Told::Revoked(why) => return Err(why),
         };
         match response {
-            // Reading again would repeat the refusal forever.
+            // The watch was rejected at creation. Retrying would be rejected again, forever.
             pb::WatchResponse { created: true, canceled: true, cancel_reason, .. } => {
                 return Err(Error::Other(cancel_reason.into()));
             }
@@ -106,7 +106,7 @@ impl<M: Member> Waiter<M> {
     /// Waits until the key is the oldest, and returns the header of the read that confirmed it.
     ///
     /// # Errors
-    /// An error with the text `lost` if the key is deleted first.
+    /// Returns an error with the text `deleted_message` if the key is deleted first.
     async fn win(mut self, caller: &Caller, lost: &'static str) -> Result<Option<pb::ResponseHeader>, Error> {
         let mut header = self.place.header;
         if !self.place.is_first() {
@@ -217,7 +217,7 @@ impl<M: Member> Services<M> {
         }
     }
 
-    /// Puts the lease's key below `name`, unless it exists.
+    /// Joins the queue of the lock or election `name` by creating the lease's key under it, unless that key exists.
     async fn enqueue(&self, caller: &Caller, name: &Bytes, lease: i64, value: Bytes) -> Result<Waiter<M>, Error> {
         let (services, caller, name) = (self.clone(), caller.clone(), name.clone());
         let (out, waiter) = oneshot::channel();

@@ -1,8 +1,8 @@
-//! Long answers give way to calls.
+//! Throttles large responses so that they do not delay other calls.
 //!
-//! A socket that takes all keeps a network thread at one answer for as long as that is: 30 ms for a list of 100,000 keys. So the long
-//! answers of a thread take turns, a piece each, and between two pieces the thread looks at its other sockets. That does not let the
-//! core's thread in, where both want one processor: there the answers nap while calls come to this thread, and their pieces are small.
+//! If a socket never applies backpressure, a single response occupies its network thread until it is written: 30 ms for a range of 100,000 keys. Large responses on a thread are therefore sent round-robin, one chunk at a time, and the thread polls its other sockets between chunks.
+//!
+//! That does not help the core thread when both threads share a CPU. On such machines, large responses use smaller chunks and sleep between them for as long as calls keep arriving.
 
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 use std::cell::Cell;
@@ -19,46 +19,43 @@ use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-/// Bytes that are handed to a connection at once …
+/// Maximum number of bytes passed to a connection at once.
 pub(crate) const PIECE: usize = 64 << 10;
-/// … and what gathering and sending them takes, about.
+/// Approximate time to encode and send one full chunk.
 const PIECE_TIME: Duration = Duration::from_micros(100);
-/// Bytes after a nap. A put passes this thread twice, and takes some 300 µs in all.
+/// Chunk size in bytes after a sleep. It is small because a put, which takes about 300 µs in total, passes through this thread twice.
 const SMALL_PIECE: usize = 16 << 10;
-/// Long answers may send for this part of the time that others have taken: they have a fifth of a thread that is never idle.
+/// Ratio of time spent waiting for other tasks to time spent sending. It guarantees large responses one fifth of a saturated thread.
 const WAITED_PER_SENT: u32 = 4;
-/// By so much a pause may be late, on average, where the thread has time to spare: measured 60 µs beside 8 clients that put, 230 beside 64.
+/// Average amount by which a pause may overrun on a thread that is not saturated. Measured: 60 µs with 8 writing clients, 230 µs with 64.
 const LATE_USUAL: Duration = Duration::from_micros(200);
-/// Pauses have to be later by so much in all before that is owed: calls that have piled up in a stall are through by then, and need the
-/// thread most until they are.
+/// Accumulated oversleep at which the thread counts as saturated and large responses start to earn send credit. It is long enough for a backlog of calls after a brief stall to drain first.
 const STANDING: Duration = Duration::from_millis(50);
-/// A pause counts as late by so much at most: a stall says nothing of the thread's load, and no more than 2 ms are sent in one go.
+/// Maximum oversleep counted for one pause, because a single stall does not indicate load. This also limits a burst of sending to 2 ms.
 const LATE_MAX: Duration = Duration::from_millis(8);
-/// Naps that go on without a call, after as many with one: 50 ms on one processor. A steady stream of calls has gaps where its clients
-/// stall, or all wait for one sync; what comes after those is late already.
+/// Maximum number of sleeps that continue after calls stop arriving, about 50 ms on one CPU. Steady traffic has gaps when clients stall or all wait for the same fsync, and the calls after such a gap must not be delayed further.
 const NAPS_AHEAD_MAX: u32 = 64;
-/// From one small piece to the next on one processor, which leaves some 18 MB a second; the first is sent meanwhile. With half of it
-/// the p99 of puts was a quarter above that of the calm.
+/// Sleep between small chunks on a single CPU, which allows about 18 MB/s. The previous chunk is written during the sleep. Half this value raised the p99 latency of puts 25% above the baseline.
 const NAP: Duration = Duration::from_micros(800);
-/// A shorter one would be over before the piece is sent.
+/// Minimum sleep between chunks. A shorter sleep would end before the chunk is written.
 const NAP_MIN: Duration = Duration::from_micros(50);
-/// What a nap leaves has so many parts. Where more are claimed it is so much shorter: then they are what the thread is there for.
+/// Total weight of waiting responses up to which the full sleep applies. Above it, the sleep shrinks proportionally, because large responses are then the thread's main workload.
 const PARTS: u32 = 32;
-/// A stream has to keep up with the writes; a single answer, which claims one part, only to arrive within its deadline.
+/// Throttling weight of a stream, which must keep up with writes. A unary response has weight 1 because it only has to meet its deadline.
 const PARTS_OF_A_STREAM: u32 = 2 * PARTS;
 
 thread_local! {
     static LINE: Arc<Line> = Arc::default();
-    /// A call has come since the last pause began.
+    /// Whether a call has arrived on this thread since the last pause began.
     static CALLED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// A call has come to this thread.
+/// Records that a call has arrived on the current thread.
 pub(crate) fn note_call() {
     CALLED.set(true);
 }
 
-/// The nap of this machine: none where a network thread need not share its processor with the core's, as a rule.
+/// Returns the sleep between chunks for this machine. It is zero with more than two CPUs, where a network thread rarely shares a CPU with the core thread.
 fn full_nap() -> Duration {
     static FULL: LazyLock<Duration> = LazyLock::new(|| match std::thread::available_parallelism().map(usize::from) {
         Ok(1) => NAP,
@@ -68,7 +65,7 @@ fn full_nap() -> Duration {
     *FULL
 }
 
-/// One long answer's place in the line.
+/// Paces the chunks of one large response through its thread's send queue.
 pub(crate) struct Courtesy {
     parts: u32,
     turn: Option<JoinHandle<usize>>,
@@ -83,23 +80,23 @@ impl Courtesy {
         Courtesy { parts: PARTS_OF_A_STREAM, turn: None }
     }
 
-    /// Until the next piece may go; its bytes at most.
+    /// Completes when the next chunk may be sent, and returns its maximum size in bytes.
     pub fn poll_turn(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
-        // A task: an answer is not polled while its client takes nothing, and must not hold the others up then.
+        // Wait in a separate task. A response is not polled while its client is not reading, and must not block the queue meanwhile.
         let turn = self.turn.get_or_insert_with(|| tokio::spawn(LINE.with(Arc::clone).wait(self.parts)));
-        // It ends otherwise only with its runtime, and so does the answer.
+        // The task only fails if the runtime shuts down, which also drops the response.
         let bytes = ready!(Pin::new(turn).poll(cx)).unwrap_or(PIECE);
         self.turn = None;
         Poll::Ready(bytes)
     }
 }
 
-/// The long answers of a thread that wait for their turns.
+/// The queue of a thread's large responses that are waiting to send a chunk.
 #[derive(Debug, Default)]
 struct Line {
-    /// Who waits for the lock is served in order.
+    /// Pacing state. The mutex is fair, so responses are served in FIFO order.
     turns: Mutex<(Turns, Timer)>,
-    /// What they claim.
+    /// Total weight of the waiting responses.
     parts: AtomicU32,
 }
 
@@ -112,7 +109,7 @@ impl Line {
             return PIECE;
         }
         let (begun, nap) = (Instant::now(), turns.nap(CALLED.take(), claimed, full_nap()));
-        // Without a descriptor to spare there is no nap.
+        // If the timer fails because no file descriptor is available, yield instead of sleeping.
         if nap.is_zero() || timer.sleep(nap).await.is_err() {
             tokio::task::yield_now().await;
         }
@@ -120,25 +117,25 @@ impl Line {
     }
 }
 
-/// What the long answers of a thread have in common.
+/// Pacing state shared by all large responses of a thread.
 #[derive(Debug, Default)]
 struct Turns {
-    /// Sending that they may do without a pause, for having given way.
+    /// Time for which responses may send without pausing, earned by waiting for other tasks.
     owed: Duration,
-    /// How much longer than they were meant to the last pauses took, less [`LATE_USUAL`] of each.
+    /// Accumulated overrun of recent pauses, minus [`TYPICAL_OVERSLEEP`] for each pause.
     late: Duration,
-    /// Naps to come if no call does: the core may still be at work for the last ones, and more may follow.
+    /// Number of further sleeps if no new call arrives. The core thread may still be processing recent calls, and more may follow.
     naps_ahead: u32,
 }
 
 impl Turns {
-    /// Counts a piece.
+    /// Deducts one chunk from the send credit, and returns whether the credit is exhausted.
     fn is_pause_due(&mut self) -> bool {
         self.owed = self.owed.saturating_sub(PIECE_TIME);
         self.owed.is_zero()
     }
 
-    /// Of answers that have `claimed` so many parts.
+    /// Returns how long to sleep before the next chunk, given the `total_weight` of the waiting responses.
     fn nap(&mut self, is_called: bool, claimed: u32, full: Duration) -> Duration {
         let calls_are_about = is_called || self.naps_ahead > 0;
         self.naps_ahead = match is_called {
@@ -148,7 +145,7 @@ impl Turns {
         Some(full * PARTS / claimed.max(PARTS)).filter(|nap| calls_are_about && *nap >= NAP_MIN).unwrap_or_default()
     }
 
-    /// A pause that was meant to be a `nap` is over; bytes of the next piece.
+    /// Records that a pause planned to last `sleep` took `elapsed`. Returns the size of the next chunk in bytes.
     fn paused(&mut self, nap: Duration, took: Duration) -> usize {
         let late = took.saturating_sub(nap).min(LATE_MAX);
         self.late = (self.late + late).saturating_sub(LATE_USUAL).min(2 * STANDING);
@@ -157,7 +154,7 @@ impl Turns {
     }
 }
 
-/// tokio's own timers count milliseconds.
+/// A high-resolution timer based on timerfd, because tokio's timers have millisecond granularity.
 #[derive(Debug, Default)]
 struct Timer(Option<AsyncFd<OwnedFd>>);
 
@@ -166,7 +163,7 @@ impl Timer {
         let timer = self.0.take().map_or_else(Timer::open, Ok)?;
         let once =
             Itimerspec { it_interval: Timespec::default(), it_value: time.try_into().map_err(io::Error::other)? };
-        // This also forgets that it has expired before.
+        // Rearming the timer also clears earlier expirations.
         rustix::time::timerfd_settime(&timer, TimerfdTimerFlags::empty(), &once)?;
         timer.readable().await?.clear_ready();
         self.0 = Some(timer);
@@ -215,7 +212,7 @@ mod tests {
         }
     }
 
-    /// KiB that go after the last of some pauses, each of which took so many µs longer than the `nap`.
+    /// Returns the KiB sent after a series of pauses, which overran `sleep` by the given numbers of microseconds.
     fn sent_after(nap: Duration, late_us: &[u64]) -> usize {
         let mut turns = Turns::default();
         let first = late_us.iter().fold(0, |_, late| turns.paused(nap, nap + Duration::from_micros(*late)));
@@ -226,8 +223,8 @@ mod tests {
     fn a_thread_that_is_never_idle_still_sends_long_answers() {
         let late_us = [0, 399, 1200, 2000, 1_000_000];
         assert_eq!(late_us.map(|late| sent_after(NAP, &[late; 100])), [16, 16, 3 * 64, 5 * 64, 20 * 64]);
-        assert_eq!(sent_after(NAP, &[0, 0, 4000].repeat(50)), 10 * 64, "it is idle during the core's syncs");
-        assert_eq!(sent_after(Duration::ZERO, &[0; 2]), 64, "nobody calls");
+        assert_eq!(sent_after(NAP, &[0, 0, 4000].repeat(50)), 10 * 64, "a thread that idles only during fsyncs counts as saturated");
+        assert_eq!(sent_after(Duration::ZERO, &[0; 2]), 64, "without other calls, chunks have the full size");
     }
 
     #[test]
@@ -237,7 +234,7 @@ mod tests {
             assert_eq!(sent_after(NAP, &stall[..pauses]), 16, "after {pauses}");
         }
         let long_ago = [&[8000; 1000][..], &[20; 600], &stall[..4]].concat();
-        assert_eq!(sent_after(NAP, &long_ago), 16, "the thread was never idle once");
+        assert_eq!(sent_after(NAP, &long_ago), 16, "past saturation must not cause a burst");
     }
 
     #[tokio::test(start_paused = true)]
@@ -245,7 +242,7 @@ mod tests {
         const ANSWERS: usize = 5;
         const PIECES: usize = 10;
         let sent = Arc::new(AtomicUsize::new(0));
-        // Its client takes nothing.
+        // Simulate a response whose client has stopped reading.
         let mut stalled = Courtesy::of_answer();
         assert!(poll_fn(|cx| Poll::Ready(stalled.poll_turn(cx))).await.is_pending());
         for _ in 0..ANSWERS {
@@ -261,7 +258,7 @@ mod tests {
         for _ in 0..10 * ANSWERS * PIECES {
             tokio::task::yield_now().await;
             let now = sent.load(Ordering::Relaxed);
-            assert!(now - std::mem::replace(&mut before, now) <= 1, "several pieces in one round");
+            assert!(now - std::mem::replace(&mut before, now) <= 1, "more than one chunk was sent in a scheduler round");
         }
         assert_eq!(before, ANSWERS * PIECES);
     }

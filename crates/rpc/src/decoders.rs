@@ -1,4 +1,4 @@
-//! What reads bytes from outside, opened to the fuzzer (crate `oxetcd-fuzz`). No part of this crate's interface.
+//! Exposes the parsers of untrusted input to the `oxetcd-fuzz` crate. This module is not part of the public API.
 
 use crate::backend::{Caller, Member};
 use crate::messages::{Messages, Unread};
@@ -21,7 +21,7 @@ use tonic::Status;
 pub use crate::peer::decoders as peer;
 pub use crate::serve::serve_one;
 
-/// Pieces that are all there.
+/// An HTTP body whose chunks are all immediately available.
 struct Pieces(VecDeque<Bytes>);
 
 impl Body for Pieces {
@@ -33,10 +33,10 @@ impl Body for Pieces {
     }
 }
 
-/// All messages of a body that arrives in pieces of so many bytes.
+/// Decodes all gRPC messages of `body`, delivered in chunks of `chunk_len` bytes.
 ///
 /// # Errors
-/// As a caller is told. A body that ends within a message is [`tonic::Code::Internal`] here.
+/// Returns the status that a client would receive, or [`tonic::Code::Internal`] if the body ends inside a message.
 pub fn messages(body: &[u8], piece: usize, limit: usize, gzip: bool) -> Result<Vec<Bytes>, Status> {
     let pieces = body.chunks(piece.max(1)).map(Bytes::copy_from_slice).collect();
     let mut messages = Messages::new(Pieces(pieces), &crate::Owner::default(), limit, gzip);
@@ -47,40 +47,40 @@ pub fn messages(body: &[u8], piece: usize, limit: usize, gzip: bool) -> Result<V
             Poll::Ready(Ok(Some(message))) => all.push(message),
             Poll::Ready(Ok(None)) => return Ok(all),
             Poll::Ready(Err(Unread::Refused(status))) => return Err(status),
-            Poll::Ready(Err(Unread::Cut)) => return Err(Status::internal("cut")),
-            Poll::Pending => return Err(Status::internal("pieces that are there were waited for")),
+            Poll::Ready(Err(Unread::Cut)) => return Err(Status::internal("truncated message")),
+            Poll::Pending => return Err(Status::internal("decoder returned Pending although all input was available")),
         }
     }
 }
 
-/// A message without its compression.
+/// Decompresses a gzip message.
 ///
 /// # Errors
-/// It is no gzip, or larger than `limit`.
+/// Fails if the input is not valid gzip or expands to more than `limit` bytes.
 pub fn inflate(packed: &[u8], limit: usize) -> Result<Bytes, Status> {
     gzip::inflate(packed, limit)
 }
 
-/// A request of the gateway as its gRPC message, without the prefix.
+/// Converts a JSON gateway request to its protobuf encoding, without the length prefix.
 ///
 /// # Errors
-/// The parser's text, or that there is no such method.
+/// Fails if the JSON is invalid or `path` is not a known method.
 pub fn json_request(path: &str, json: &[u8]) -> Result<Bytes, String> {
     let (kind, _) = gateway::messages_of(path).ok_or("no such method")?;
     gateway::decode_request(&kind, json).map(|framed| framed.slice(crate::messages::PREFIX..))
 }
 
-/// A message that goes into a method as JSON.
+/// Converts a protobuf request message of the method `path` to JSON.
 ///
 /// # Errors
-/// It is none.
+/// Fails if the message is invalid or `path` is not a known method.
 pub fn json_of_request(path: &str, message: &[u8]) -> Result<Vec<u8>, String> {
     let (kind, _) = gateway::messages_of(path).ok_or("no such method")?;
     let mut json = Vec::new();
     gateway::encode_answer(&kind, message, &mut json).map(|()| json)
 }
 
-/// JSON values of a body that arrives in pieces of so many bytes: where each ends.
+/// Splits `body`, delivered in chunks of `chunk_len` bytes, into top-level JSON values.
 pub fn json_values(body: &[u8], piece: usize) -> Vec<Bytes> {
     let (mut scanner, mut held, mut values) = (gateway::Scanner::default(), Vec::new(), Vec::new());
     for piece in body.chunks(piece.max(1)) {
@@ -94,17 +94,17 @@ pub fn json_values(body: &[u8], piece: usize) -> Vec<Bytes> {
     values
 }
 
-/// What `/proc` says of a process and its network.
+/// Runs the parsers of the `/proc` process and network statistics on `text`.
 pub fn proc_files(text: &str) -> bool {
     crate::metrics::reads_proc(text)
 }
 
-/// Queries of the pages below `/debug/`: whether they name addresses or a list.
+/// Parses the query of a `/debug/` page, and returns whether it contains addresses or selects a list.
 pub fn debug_pages(query: &str) -> bool {
     crate::debug::understands(query)
 }
 
-/// The HTTP/2 frames that begin in these bytes, and whether another could begin behind them.
+/// Returns the number of HTTP/2 frames that start in `bytes`, and whether the input ends at a frame boundary.
 pub fn frames(bytes: &[u8], piece: usize) -> (usize, bool) {
     let (mut scanner, mut seen) = (frames::Scanner::default(), 0);
     bytes.chunks(piece.max(1)).for_each(|piece| scanner.feed(piece, |_, _| seen += 1));
@@ -128,43 +128,43 @@ pub fn txn_footprint(message: &[u8]) -> usize {
     crate::footprint::decoded_footprint("Txn", message)
 }
 
-/// `grpc-timeout`.
+/// Parses a `grpc-timeout` header.
 ///
 /// # Errors
-/// grpc-go's text.
+/// Returns grpc-go's error message if the value is malformed.
 pub fn deadline(text: &HeaderValue) -> Result<Option<Duration>, String> {
     dispatch::deadline(Some(text))
 }
 
-/// `content-type`.
+/// Validates and normalizes a gRPC `content-type` header.
 ///
 /// # Errors
-/// grpc-go's.
+/// Returns grpc-go's status if the value is not a gRPC content type.
 pub fn content_type(text: &HeaderValue) -> Result<HeaderValue, Status> {
     dispatch::grpc_content_type(Some(text))
 }
 
-/// What a method makes of a request's bytes.
+/// The result of decoding a request for a gRPC method.
 #[derive(Debug)]
 pub enum Decoded {
-    /// The member's to answer.
+    /// A request that is passed to the member.
     Request(Box<Request>),
-    /// This crate's to answer.
+    /// A request that a service of this crate handles.
     Served,
-    /// Needs a connection.
+    /// A streaming method, whose requests cannot be decoded without a connection.
     Stream,
 }
 
-/// `/service/method` of all methods.
+/// Returns the `/service/method` paths of all gRPC methods.
 pub fn methods<M: Member>() -> Vec<String> {
     let of = |service: &'static Service<M>| service.methods.iter().map(|m| format!("/{}/{}", service.name, m.name));
     Service::<M>::ALL.iter().flat_map(of).collect()
 }
 
-/// Reads a request as its method does.
+/// Decodes a request with the decoder of the method `path`.
 ///
 /// # Errors
-/// It is none.
+/// Fails if `bytes` is not a valid request message.
 pub fn request<M: Member>(member: &Arc<M>, path: &str, bytes: Bytes) -> Result<Decoded, DecodeError> {
     let Ok(method) = dispatch::find::<M>(path) else { return Ok(Decoded::Stream) };
     match &method.kind {

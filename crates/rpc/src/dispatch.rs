@@ -1,4 +1,4 @@
-//! From an HTTP request to a call: interceptor rules, deadlines, grpc-go's texts.
+//! Routes HTTP requests to gRPC methods. Applies the checks of Go etcd's interceptors, parses deadlines, and returns grpc-go's error messages.
 
 use crate::answers::{Body, Terms, answered, refused};
 use crate::backend::{Caller, Member};
@@ -26,12 +26,12 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tonic::Status;
 
-/// Bytes of a header that names a trace: as many as W3C wants passed on at least. Spans that wait keep them.
+/// Maximum length in bytes of a trace context header, which queued spans retain. W3C Trace Context recommends propagating at least this much.
 const TRACE_MAX: usize = 512;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 
-/// What all calls of a thread share.
+/// Server state shared by all calls on a network thread.
 pub(crate) struct Port<M> {
     pub services: Services<M>,
     pub limits: Limits,
@@ -39,28 +39,28 @@ pub(crate) struct Port<M> {
     pub stop: watch::Receiver<bool>,
 }
 
-/// Who is at the other end of a connection, as far as TLS knows.
+/// The addresses and TLS identity of a client connection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Visitor {
     pub is_encrypted: bool,
-    /// Of the certificate that was shown, where certificates stand for users.
+    /// The common name of the client certificate, if client certificate authentication is enabled.
     pub common_name: Option<String>,
-    /// Where it comes from: shared, since each call remembers it.
+    /// The client's address. It is in an `Arc` because every call keeps it for logging.
     pub remote: Option<Arc<SocketAddr>>,
-    /// … and where it came to.
+    /// The local address on which the connection was accepted.
     pub local: Option<SocketAddr>,
     /// Identifies this connection in the memory budgets.
     pub owner: Owner,
 }
 
 impl Visitor {
-    /// Somebody without TLS.
+    /// Returns the connection info of a connection without TLS.
     pub fn plain(stream: &impl Socket) -> Visitor {
         Visitor { remote: stream.remote().map(Arc::new), local: stream.local(), ..Visitor::default() }
     }
 }
 
-/// The port as hyper's service, for one connection.
+/// The hyper service that handles the requests of one connection.
 pub(crate) struct Door<M> {
     pub port: Arc<Port<M>>,
     pub offer: Offer,
@@ -80,11 +80,11 @@ impl<M: Member> hyper::service::Service<Request<Incoming>> for Door<M> {
     }
 }
 
-/// Begins one request. HTTP/2 is gRPC's on this port, HTTP/1 everybody else's; with TLS, HTTP/2 may be anybody's.
+/// Routes a request to the gRPC or plain HTTP handler. On a shared port, cleartext HTTP/2 is gRPC and HTTP/1 is plain HTTP. With TLS, the content type of an HTTP/2 request decides.
 fn dispatch<M: Member>(port: &Arc<Port<M>>, offer: Offer, visitor: &Visitor, request: Request<Incoming>) -> Call<M> {
     let says_so = || request.headers().get(CONTENT_TYPE).is_some_and(|v| v.as_bytes().starts_with(GRPC.as_bytes()));
     let is_grpc = match offer {
-        // Whatever the request says of itself: who may only scrape must not write.
+        // Never serve gRPC on these listeners, so that a client that may only scrape metrics cannot write.
         Offer::Http | Offer::Metrics => false,
         Offer::Grpc => true,
         Offer::All => !visitor.is_encrypted || says_so(),
@@ -95,7 +95,7 @@ fn dispatch<M: Member>(port: &Arc<Port<M>>, offer: Offer, visitor: &Visitor, req
     grpc(port, visitor, request, Requests::Network)
 }
 
-/// Begins one gRPC call, whose requests come as `requests` has them.
+/// Starts a gRPC call. `requests` converts the HTTP body into the call's request stream.
 pub(crate) fn grpc<M: Member, B>(
     port: &Arc<Port<M>>,
     visitor: &Visitor,
@@ -113,14 +113,14 @@ pub(crate) fn grpc<M: Member, B>(
     }
 }
 
-/// A call that may be made.
+/// A call that passed the header checks.
 struct Admitted<M: Member> {
     method: &'static Method<M>,
     counted: Option<Counted>,
     caller: Caller,
-    /// `grpc-timeout`, from now on.
+    /// The `grpc-timeout` of the call, relative to now.
     limit: Option<Duration>,
-    /// As grpc-go: a response is compressed exactly when its request says that it may be, whatever the client accepts.
+    /// Whether to compress responses. As in grpc-go, this follows the request's `grpc-encoding` and ignores the encodings that the client accepts.
     gzip: bool,
     wants_leader: bool,
 }
@@ -136,7 +136,7 @@ fn admit<M: Member, B>(
             format!("Received a HEADERS frame with :method {:?} which should be POST", request.method().as_str());
         return Err((StatusCode::METHOD_NOT_ALLOWED, Status::internal(text)));
     }
-    // grpc-go knows no query: it is part of the name.
+    // grpc-go treats a query string as part of the method name.
     let path = request.uri().path_and_query().map_or("", |path| path.as_str());
     let fine = |why| (StatusCode::OK, why);
     let (number, method) = numbered(path).map_err(fine)?;
@@ -151,7 +151,7 @@ fn admit<M: Member, B>(
         let malformed = |why| Status::internal(format!("malformed grpc-timeout: {why}"));
         deadline(fields.timeout).map_err(|why| (StatusCode::BAD_REQUEST, malformed(why)))
     });
-    // A call whose time is over is not begun.
+    // Do not start a call whose deadline has already expired.
     let checked =
         checked.and_then(|limit| if limit == Some(Duration::ZERO) { Err(fine(late_status())) } else { Ok(limit) });
     if let (Err((_, why)), Some(counted)) = (&checked, &mut counted) {
@@ -189,7 +189,7 @@ fn begin<M: Member>(
     Call::working(Working { port, method, content_type, gzip, end, counted, told, asked: None, messages, step })
 }
 
-/// The request's fields that mean something here; of one that comes several times, the first.
+/// The request headers that affect a gRPC call. If a header is repeated, the first value is used.
 #[derive(Default)]
 struct Fields<'a> {
     content_type: Option<&'a HeaderValue>,
@@ -199,14 +199,14 @@ struct Fields<'a> {
     leader: Option<&'a HeaderValue>,
     token: Option<&'a HeaderValue>,
     authorization: Option<&'a HeaderValue>,
-    /// What grpc-gateway makes of `Accept`.
+    /// The `grpcgateway-accept` header, in which grpc-gateway forwards `Accept`.
     gateway: Option<&'a HeaderValue>,
     traceparent: Option<&'a HeaderValue>,
     tracestate: Option<&'a HeaderValue>,
 }
 
 impl Fields<'_> {
-    /// One walk over the few that there are is quicker than looking up each.
+    /// Extracts the relevant headers in a single pass, which is faster than a lookup for each.
     fn of(headers: &HeaderMap) -> Fields<'_> {
         let mut fields = Fields::default();
         for (name, value) in headers {
@@ -232,7 +232,7 @@ impl Fields<'_> {
         self.encoding.is_some_and(|v| v.as_bytes() == b"gzip")
     }
 
-    /// What a span is told of where its call comes from.
+    /// Returns the trace context and server address for the call's span.
     fn origin(&self, visitor: &Visitor) -> Origin<'_> {
         let short = |value: &&HeaderValue| value.len() <= TRACE_MAX;
         Origin {
@@ -242,7 +242,7 @@ impl Fields<'_> {
         }
     }
 
-    /// The user that a certificate names. Who says that he is a gateway shows the gateway's, not a user's.
+    /// Returns the user name from the client certificate. Calls from a gateway have none, because the certificate is the gateway's own.
     fn common_name(&self, visitor: &Visitor) -> Option<String> {
         if self.gateway.is_some() { None } else { visitor.common_name.clone() }
     }
@@ -252,13 +252,13 @@ impl Fields<'_> {
     }
 
     fn caller(&self) -> Caller {
-        // What is no text is no token of anybody's either.
+        // A value that is not ASCII text becomes the empty token, which is invalid.
         let token = self.token.or(self.authorization).map(|v| strip_bearer(text(v).unwrap_or_default()).into());
         Caller { token, ..Caller::default() }
     }
 }
 
-/// A token without the word that may stand before it.
+/// Returns the token without its optional `Bearer ` prefix.
 pub fn bare_token(text: &str) -> String {
     strip_bearer(text).to_owned()
 }
@@ -271,8 +271,7 @@ fn text(value: &HeaderValue) -> Option<&str> {
     value.to_str().ok()
 }
 
-/// `application/grpc`, with `+` or `;` and anything: what the answer carries too, in grpc-go's spelling. Else grpc-go's
-/// answer to an HTTP/2 request that is none of its.
+/// Validates a request's content type, which must be `application/grpc`, optionally followed by `+` or `;` and a subtype. Returns the response's content type, normalized as in grpc-go, or grpc-go's error.
 pub(crate) fn grpc_content_type(value: Option<&HeaderValue>) -> Result<HeaderValue, Status> {
     if value.is_some_and(|v| v.as_bytes() == GRPC.as_bytes()) {
         return Ok(GRPC);
@@ -287,12 +286,12 @@ pub(crate) fn grpc_content_type(value: Option<&HeaderValue>) -> Result<HeaderVal
     spelled.ok_or_else(|| Status::invalid_argument(format!("invalid gRPC request content-type {given:?}")))
 }
 
-/// The method of `/service/method`.
+/// Looks up the gRPC method for the path `/service/method`.
 pub(crate) fn find<M: Member>(path: &str) -> Result<&'static Method<M>, Status> {
     numbered(path).map(|(_, method)| method)
 }
 
-/// The same with its number among the methods of all services.
+/// Looks up the gRPC method for `path`, and also returns its index among the methods of all services.
 fn numbered<M: Member>(path: &str) -> Result<(usize, &'static Method<M>), Status> {
     let name = path.strip_prefix('/').unwrap_or(path).rsplit_once('/');
     let Some((service, method)) = name else {
@@ -310,7 +309,7 @@ fn numbered<M: Member>(path: &str) -> Result<(usize, &'static Method<M>), Status
     Ok((before + at, &known.methods[at]))
 }
 
-/// An encoding that is known, a method that learners have, a valid client version, a leader where one is asked for.
+/// Rejects a call with an unknown encoding or an invalid client API version, a call that a learner does not serve, and a call that requires a leader when there is none.
 fn check<M: Member>(port: &Port<M>, method: &Method<M>, fields: &Fields<'_>) -> Result<(), Status> {
     if let Some(encoding) = fields.encoding
         && !matches!(encoding.as_bytes(), b"gzip" | b"identity" | b"")
@@ -325,7 +324,7 @@ fn check<M: Member>(port: &Port<M>, method: &Method<M>, fields: &Fields<'_>) -> 
     if fields.version.is_some_and(|v| std::str::from_utf8(v.as_bytes()).is_err()) {
         return Err(status(&api::Error::InvalidClientAPIVersion));
     }
-    // A client whose member comes back would take the refusal for its last word, and end its watch.
+    // Skip the leader check during startup. A client that reconnects to a restarted member would treat the error as final and close its watch.
     let member = &port.services.0;
     if fields.wants_leader() && !*member.leader_known().borrow() && !member.is_coming_up() {
         return Err(status(&api::Error::NoLeader));
@@ -333,10 +332,10 @@ fn check<M: Member>(port: &Port<M>, method: &Method<M>, fields: &Fields<'_>) -> 
     Ok(())
 }
 
-/// `grpc-timeout`: at most eight digits and a unit. Errors are grpc-go's.
+/// Parses a `grpc-timeout` header, which consists of up to eight digits and a unit.
 ///
 /// # Errors
-/// grpc-go's text.
+/// Returns grpc-go's error message if the value is malformed.
 pub fn deadline(value: Option<&HeaderValue>) -> Result<Option<Duration>, String> {
     let Some(value) = value else { return Ok(None) };
     let text = String::from_utf8_lossy(value.as_bytes());

@@ -12,7 +12,7 @@ use tonic::Status;
 /// uncontended Lock or a keepalive finish, without making the shutdown wait for a contended Lock.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(2);
 
-/// Whether a leader is known, and how long a stream goes on while none is.
+/// A channel that reports whether a leader is known, and how long a stream may continue without one.
 pub(crate) type Leader = (watch::Receiver<bool>, Duration);
 
 /// Decides when a call must end, and with which status.
@@ -31,7 +31,7 @@ enum Outside {
 }
 
 impl End {
-    /// Ends a call after `limit`. Open-ended calls also pass `stop`, and streams that require a leader pass `leader`.
+    /// Creates a cancellation that fires after `limit`. Long-lived calls also pass the shutdown signal `stop`, and streams that require a leader pass `leader`.
     pub fn new(limit: Option<Duration>, stop: Option<watch::Receiver<bool>>, leader: Option<Leader>) -> End {
         let late = limit.map(|limit| Box::pin(sleep(limit)));
         let outside = match (stop, leader) {
@@ -75,15 +75,14 @@ impl End {
     }
 }
 
-/// What a call is told whose time is over.
+/// Returns the status for a call whose deadline has expired.
 pub(crate) fn late_status() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// Waits until the member stops, or a call that wants a leader has had none for as long as given with it (etcd
-/// `monitorLeader`).
+/// Waits until the member shuts down or, if `leader` is set, has had no leader for its timeout (Go etcd's `monitorLeader`).
 async fn must_end(mut stop: watch::Receiver<bool>, leader: Option<Leader>) -> api::Error {
-    // A sender that is gone stops everything, too.
+    // A dropped sender also counts as a shutdown.
     let stopped = async { drop(stop.wait_for(|stop| *stop).await) };
     let Some((known, timeout)) = leader else {
         stopped.await;
@@ -101,7 +100,7 @@ async fn no_leader_for(mut known: watch::Receiver<bool>, timeout: Duration) {
             return;
         }
     }
-    // The member is gone: its stop ends the stream.
+    // The member has exited, so the shutdown signal will end the stream.
     std::future::pending().await
 }
 
@@ -114,7 +113,7 @@ mod tests {
         std::future::poll_fn(|cx| end.poll(cx)).await
     }
 
-    /// The clock stands still but for what is waited for.
+    /// The clock is paused and advances only to the next timer, so the durations are exact.
     #[tokio::test(start_paused = true)]
     async fn streams_that_want_a_leader_end_after_three_election_timeouts_without_one() {
         let (stop, stopped) = watch::channel(false);
@@ -130,7 +129,7 @@ mod tests {
         }
         assert_eq!(finite.await.unwrap().message(), "etcdserver: no leader");
         assert_eq!(wanting.await.unwrap().message(), "etcdserver: no leader");
-        assert_eq!(begin.elapsed().as_secs(), 6 + 3, "a leader in between starts the count again");
+        assert_eq!(begin.elapsed().as_secs(), 6 + 3, "regaining a leader must reset the timeout");
         stop.send_replace(true);
         assert_eq!(indifferent.await.unwrap().message(), "etcdserver: server stopped");
     }

@@ -1,4 +1,4 @@
-//! gRPC health: only service "" is registered (reference/wire.md section 0).
+//! The gRPC health service. As in Go etcd, only the overall status (service `""`) is registered.
 
 use crate::answers::{Body, Streamed, Terms};
 use crate::backend::{Caller, Member};

@@ -1,4 +1,4 @@
-//! gzip of single messages, within bounds.
+//! gzip compression of individual gRPC messages, with a limit on the decompressed size.
 
 use bytes::Bytes;
 use flate2::Compression;
@@ -7,10 +7,10 @@ use flate2::write::GzEncoder;
 use std::io::{self, Read as _, Write as _};
 use tonic::Status;
 
-/// As grpc-go's.
+/// The gzip compression level, which matches grpc-go's.
 const LEVEL: u32 = 6;
 
-/// Makes a message plain that may become `limit` bytes; no more are ever made.
+/// Decompresses a message, and fails as soon as the output exceeds `limit` bytes.
 pub(crate) fn inflate(packed: &[u8], limit: usize) -> Result<Bytes, Status> {
     let mut plain = Vec::new();
     let mut unzip = MultiGzDecoder::new(packed);
@@ -32,7 +32,7 @@ pub(crate) fn inflate(packed: &[u8], limit: usize) -> Result<Bytes, Status> {
     }
 }
 
-/// Adds `plain` to `out`, packed.
+/// Compresses `plain` and appends the result to `out`.
 pub(crate) fn deflate(plain: &[u8], out: &mut Vec<u8>) -> io::Result<()> {
     let mut zip = GzEncoder::new(out, Compression::new(LEVEL));
     zip.write_all(plain)?;

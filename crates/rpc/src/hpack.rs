@@ -98,7 +98,7 @@ impl Kind {
     }
 }
 
-/// What the filter knows about a field name.
+/// The kind and length of a header field name.
 #[derive(Clone, Copy, Debug)]
 struct Name {
     kind: Kind,

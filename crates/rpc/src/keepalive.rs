@@ -1,6 +1,6 @@
-//! Lease.LeaseKeepAlive. Clients open a stream for a single keepalive, so setting one up has to be cheap: the response's
-//! body reads the request. A stream with a second one gets a task that reads on, also while the client takes no answers
-//! (its window may be full of something else): its leases must not expire for that.
+//! Serves `Lease.LeaseKeepAlive`.
+//!
+//! Clients often open a stream for a single keepalive, so setup must be cheap: the response body itself reads the first requests. After the second request, a separate task takes over reading. That task keeps renewing leases even when the client is not reading responses, for example because other streams have filled its flow control window.
 
 use crate::answers::{Body, Streamed, Terms};
 use crate::backend::{Answer, Caller, Member};
@@ -26,31 +26,30 @@ const QUEUED_COST: usize = size_of::<Result<Response, api::Error>>() + 256;
 /// that is wasted before a stream with a huge invalid token gets its error.
 const TOKEN_UNIT: usize = 16 << 10;
 
-/// A keepalive that the member has been asked for. The first two of a stream are not charged.
+/// A keepalive that was submitted to the member, and its memory charge. The first two keepalives of a stream are not charged.
 type Queued = (Answer, Option<Charge>);
 
 fn queue_limit(caller: &Caller) -> usize {
     QUEUE_MAX.div_ceil(1 + caller.token_len() / TOKEN_UNIT)
 }
 
-/// One answer a request, in order. Requests that come together are asked together: all leases of a client share a
-/// stream, and must not wait for one another.
+/// A stream that yields one response per keepalive request, in order. Requests are submitted concurrently, because all leases of a client share one stream and must not wait for each other.
 struct KeepAlive<M> {
     services: Services<M>,
     caller: Caller,
     requests: Requests,
     asked: VecDeque<Queued>,
-    /// What was wrong with a request: told after the answers to those before it.
+    /// The error from reading a request. It is sent after the responses to all earlier requests.
     failed: Option<Status>,
 }
 
-/// Where requests come from.
+/// The state of reading a keepalive stream's requests.
 enum Requests {
-    /// None has come yet.
+    /// Waiting for the first request.
     First(Messages),
-    /// One has.
+    /// Waiting for the second request.
     Second(Messages),
-    /// A task reads them, and asks.
+    /// A separate task reads the requests and submits them to the member.
     Asked(mpsc::Receiver<Result<Queued, Status>>),
     Ended,
 }
@@ -63,7 +62,7 @@ impl<M: Member> Services<M> {
     }
 }
 
-/// Asks for one lease; `None` at the end of the requests.
+/// Decodes one keepalive and submits it to the member. Returns `None` at the end of the request stream.
 fn ask<M: Member>(
     services: &Services<M>,
     caller: &Caller,
@@ -78,7 +77,7 @@ fn read(message: Result<Option<Bytes>, Unread>) -> Result<Option<pb::LeaseKeepAl
     message.map(api::wire::decode).transpose().map_err(|e| malformed(&e))
 }
 
-/// Reads on until either side ends.
+/// Reads and submits keepalives until the request stream ends or the response stream is dropped.
 async fn read_on<M: Member>(
     services: Services<M>,
     caller: Caller,
@@ -112,7 +111,7 @@ async fn read_on<M: Member>(
 }
 
 impl<M: Member> KeepAlive<M> {
-    /// Asks what has come.
+    /// Submits the requests that have arrived, up to the queue limit.
     fn ask(&mut self, cx: &mut Context<'_>) {
         while self.asked.len() < queue_limit(&self.caller).max(2) {
             let asked = match &mut self.requests {

@@ -1,15 +1,16 @@
-//! Everything with a socket: gRPC services over a [`Member`], connections, limits, graceful stop.
+//! Network layer of the server: gRPC services on top of [`MemberApi`], connection handling, limits and graceful shutdown.
 //!
 //! ```text
-//! accept ─► secure (TLS or not) ─► hyper (h2 or HTTP/1) ─► dispatch ─► interceptor rules ─► call ─► methods ─► Member
+//! accept ─► secure (TLS or not) ─► hyper (h2 or HTTP/1) ─► dispatch ─► interceptor rules ─► call ─► methods ─► MemberApi
 //!                                       └── HTTP: plain ─► /version, /health …, gateway ─► the same calls from JSON
 //! ```
 //!
-//! gRPC's framing is our own (`messages`, `answers`): a request is read where it lies, an answer is one buffer, and the
-//! future of a call is small. Generated stubs cost several times as much for each call, mostly in moving big futures.
+//! This crate implements gRPC message framing itself (`messages`, `response_body`). Requests are decoded in place, a response is a single buffer, and the future of a call is small. Generated stubs cost several times as much per call, mostly because they move large futures.
 //!
-//! Invariants: a connection and its streams stay on the runtime that accepted it; codes and texts are etcd's and
-//! grpc-go's (reference/errors.md), because clients match on them.
+//! # Invariants
+//!
+//! * A connection and its streams stay on the runtime that accepted it.
+//! * Status codes and error messages are identical to those of Go etcd and grpc-go, because clients match on them.
 
 mod answers;
 mod backend;

@@ -1,12 +1,10 @@
-//! Messages out of a request's body, in grpc-go's order of checks and with its words.
+//! Reads length-prefixed gRPC messages from a request body. The order of checks and the error messages match grpc-go.
 //!
 //! ```text
-//! | flag 1: 0 plain, 1 compressed | length 4, big endian | message … |      however DATA frames cut it
+//! | compressed flag: 1 byte | length: 4 bytes, big endian | message |      independent of DATA frame boundaries
 //! ```
 //!
-//! A message that lies in one frame is a slice of it; else the frames are gathered into one buffer, of no more than
-//! the largest message and a frame. A message counts against the [budget](crate::budget) until the next is asked for, or
-//! its call ends.
+//! A message within a single frame is returned as a slice of that frame. Otherwise, frames are copied into a buffer, which holds at most one message plus one frame. A message counts against the [budget](crate::budget) until the next one is requested or the call ends.
 
 use crate::budget::{Claim, Owner, SMALL};
 use crate::gateway::Requests;
@@ -19,33 +17,33 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use tonic::Status;
 
-/// Flag and length before each message.
+/// Size in bytes of a gRPC message prefix: the compressed flag and the length.
 pub(crate) const PREFIX: usize = 5;
 
-/// Why there is no next message, where the body did not just end.
+/// An error while reading the next request message.
 #[derive(Debug)]
 pub(crate) enum Unread {
-    /// The body ended within a message: each kind of call has its own code for that.
+    /// The body ended in the middle of a message. The status code for this depends on the kind of call.
     Cut,
     Refused(Status),
 }
 
-/// The messages of a body.
+/// Reads the gRPC messages of a request body.
 pub(crate) struct Messages<B = Requests> {
     body: B,
     held: Held,
     claim: Claim,
-    /// Bytes that a message may have, plain.
+    /// Maximum size of a message in bytes, both before and after decompression.
     limit: usize,
-    /// The request's `grpc-encoding` is gzip.
+    /// Whether the request's `grpc-encoding` is gzip.
     gzip: bool,
-    /// Counts what comes.
+    /// Records received messages in the metrics.
     meter: Option<Meter>,
 }
 
-/// What has come and is no message yet.
+/// Received bytes that have not been returned as a message yet.
 enum Held {
-    /// Of one frame, perhaps empty.
+    /// The remainder of a single frame, which may be empty.
     Frame(Bytes),
     Gathered(Vec<u8>),
 }
@@ -55,7 +53,7 @@ impl<B> Messages<B> {
         Messages { body, held: Held::Frame(Bytes::new()), claim: Claim::new(owner), limit, gzip, meter: None }
     }
 
-    /// The same, counted.
+    /// Sets the meter that counts received messages.
     pub fn counted_by(self, meter: Option<Meter>) -> Messages<B> {
         Messages { meter, ..self }
     }
@@ -83,12 +81,12 @@ impl<B> Messages<B>
 where
     B: Body<Data = Bytes, Error: Into<Box<dyn Error + Send + Sync>>> + Unpin,
 {
-    /// The next message, plain; `None` at the end. After an error there is none.
+    /// Polls for the next decompressed message, or `None` at the end of the body. No message follows an error.
     pub fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Unread>> {
         self.poll_another(0, cx)
     }
 
-    /// The same for a call that still has `kept` bytes of earlier messages.
+    /// Like `poll_message`, but also charges the budget for `retained` bytes of earlier messages that the caller still holds.
     pub fn poll_another(&mut self, kept: usize, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Unread>> {
         loop {
             let message = self.split().map_err(Unread::Refused)?;
@@ -111,7 +109,7 @@ where
             };
             match data {
                 Some(data) => self.held.add(data),
-                // As in grpc-go, a few bytes of a prefix are nothing.
+                // As in grpc-go, an incomplete prefix counts as a clean end of the stream.
                 None if self.held.bytes().len() < PREFIX => return Poll::Ready(Ok(None)),
                 None => return Poll::Ready(Err(Unread::Cut)),
             }
@@ -164,7 +162,7 @@ where
         std::future::poll_fn(|cx| self.poll_message(cx)).await
     }
 
-    /// Takes a message off what is held, once it is whole.
+    /// Removes and returns the first buffered message, if it is complete.
     fn split(&mut self) -> Result<Option<Bytes>, Status> {
         let Some((&[flag, ref length @ ..], rest)) = self.held.bytes().split_first_chunk::<PREFIX>() else {
             return Ok(None);
@@ -212,14 +210,14 @@ impl Held {
         }
     }
 
-    /// The first `n` bytes; there are so many.
+    /// Removes and returns the first `n` bytes. The buffer must hold at least `n` bytes.
     fn take(&mut self, n: usize) -> Bytes {
         let mut first = match self {
             Held::Frame(bytes) => std::mem::take(bytes),
             Held::Gathered(bytes) => Bytes::from(std::mem::take(bytes)),
         };
         let rest = first.split_off(n);
-        // A little rest would keep the whole of a large buffer, which nobody counts any more.
+        // Copy a small remainder. It would otherwise keep a large buffer alive that the budget no longer counts.
         let is_little = n > SMALL && rest.len() < n;
         *self = Held::Frame(if is_little { Bytes::copy_from_slice(&rest) } else { rest });
         first

@@ -1,4 +1,4 @@
-//! Every service and its methods: how each request is read and answered. What is not here is unknown.
+//! The table of all gRPC services and methods, with their decoders and handlers. Any other method is rejected as unknown.
 
 use crate::answers::{Body, Terms, frame};
 use crate::backend::{Caller, Member};
@@ -11,7 +11,7 @@ use server::{Request, Response};
 use std::pin::Pin;
 use tonic::Status;
 
-/// A service's answer in the making: a message with its prefix.
+/// A future that produces the length-prefixed response of a service implemented in this crate.
 pub(crate) type Work = Pin<Box<dyn Future<Output = Result<Bytes, Status>> + Send>>;
 
 pub(crate) struct Service<M: Member> {
@@ -21,40 +21,40 @@ pub(crate) struct Service<M: Member> {
 
 pub(crate) struct Method<M: Member> {
     pub name: &'static str,
-    /// Lasts as long as the client likes: ends when the member stops.
+    /// Whether the call can stay open indefinitely, so that a shutdown has to cancel it.
     pub endless: bool,
-    /// Learners have it, too.
+    /// Whether a learner serves this method.
     pub learner: bool,
-    /// Where it is decided who may call it: nothing is open because nobody thought of it.
+    /// Where the method is authorized. Every method must declare this, so that none is left unprotected by accident.
     pub access: Access,
     pub kind: Kind<M>,
 }
 
-/// Where it is decided who may call a method.
+/// Where the authorization check of a method takes place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
-    /// In the table of `server::access`, which has a row for every kind of request.
+    /// Authorized by the table in `server::access`, which covers every request type.
     Table,
-    /// For each watch of the stream, by its keys.
+    /// Each watcher of the stream is authorized for its key range.
     Watches,
-    /// In the calls it is made of, with the caller's credentials.
+    /// Authorized by the internal calls that the method makes with the caller's credentials.
     Calls,
-    /// Nowhere: it tells nothing of anybody's.
+    /// Needs no authorization, because the method exposes no user data.
     Open,
 }
 
 pub(crate) enum Kind<M: Member> {
-    /// One request, answered by the member itself.
+    /// A unary method that the member handles.
     Asked(Asked),
-    /// One request, answered by a service of this crate.
+    /// A unary method that a service of this crate handles.
     Served(fn(&Services<M>, Caller, Bytes, bool) -> Result<Work, DecodeError>),
-    /// One request, a stream of answers.
+    /// A method with one request and a stream of responses.
     Many(fn(&Services<M>, Caller, Bytes, Terms) -> Result<Body, DecodeError>),
-    /// Streams both ways.
+    /// A method with streams of both requests and responses.
     Both(fn(&Services<M>, Caller, Messages, Terms) -> Body),
 }
 
-/// A request's bytes in, the answer's out; the flag asks for gzip.
+/// The request decoder and response encoder of a unary method. The encoder's flag enables gzip.
 pub(crate) struct Asked {
     pub decode: fn(Bytes) -> Result<Request, DecodeError>,
     pub encode: fn(Response, bool) -> Result<Body, Status>,
@@ -75,14 +75,14 @@ impl<M: Member> Method<M> {
         Method { name, endless: true, learner: false, access, kind }
     }
 
-    /// What learners have, too. Of ranges they have the serializable ones; the member tells them apart.
+    /// Allows this method on learners. For Range, the member itself rejects requests that are not serializable.
     const fn everywhere(self) -> Method<M> {
         let Method { name, endless, access, kind, .. } = self;
         Method { name, endless, learner: true, access, kind }
     }
 }
 
-/// The member has request and answer under one name.
+/// Defines a unary method whose `Request` and `Response` variants have the same name as the method.
 macro_rules! asked {
     ($name:ident, $request:ident) => {
         Method::new(
@@ -102,7 +102,7 @@ macro_rules! asked {
 macro_rules! served {
     ($request:ty, $method:ident) => {
         Kind::Served(|services, caller, bytes, gzip| {
-            // From a slice, so that its fields are copied: whoever waits for a lock must not keep a whole frame.
+            // Decode from a slice to copy the fields, so that a call waiting for a lock does not keep a whole frame alive.
             let request = wire::decode::<$request>(&bytes[..])?;
             let services = services.clone();
             Ok(Box::pin(async move { frame(&services.$method(&caller, request).await?, gzip) }))
@@ -119,7 +119,7 @@ macro_rules! many {
 }
 
 impl<M: Member> Service<M> {
-    /// All there are.
+    /// All gRPC services of the server.
     pub const ALL: &'static [Service<M>] = &[
         Service { name: "etcdserverpb.KV", methods: Service::<M>::KV },
         Service {

@@ -1,46 +1,44 @@
-//! The peer transport: what members say to one another, as etcd's rafthttp does it (reference/peer-protocol.md).
+//! The peer transport, which carries raft messages between members. It is compatible with Go etcd's rafthttp.
 //!
 //! ```text
-//!            Transport::send ─► queues ─► stream   ─► the body of a GET that the peer holds open
+//!            Transport::send ─► queues ─► stream   ─► response body of the peer's long-lived GET
 //!  member ─┤                          └─► pipeline ─► POST /raft
 //!            Transport::send_snapshot ──► snapshot ─► POST /raft/snapshot
-//!          ◄─ Local::receive ─────────── reader   ◄── the body of a GET that we hold open
-//!          ◄─ Local::process ─────────── receive  ◄── POST /raft, POST /raft/snapshot
-//!          ◄─ Local::members, … ──────── endpoints ◄─ GET /members, …
+//!          ◄─ LocalMember::receive ────── reader   ◄── response body of our long-lived GET
+//!          ◄─ LocalMember::process ────── receive  ◄── POST /raft, POST /raft/snapshot
+//!          ◄─ LocalMember::members, … ─── endpoints ◄─ GET /members, …
 //! ```
-//! | module | what it knows |
+//! | module | responsibility |
 //! |---|---|
-//! | [`codec`] | the bytes of streams and snapshots; no IO |
-//! | `check` · `url` | headers, versions, ids; where a peer listens |
-//! | `transport` | the handle, who is known, which way a message takes |
-//! | `outgoing` | which messages leave at all |
-//! | `stream` · `reader` | the streams' two ends |
-//! | `pipeline` · `snapshot` · `probe` | requests that we make |
-//! | `serve` · `receive` · `endpoints` | requests that we answer |
-//! | `ask` | what a member asks outside of raft: joining, versions, what it forwards to the leader |
+//! | [`codec`] | wire format of streams and snapshots, without I/O |
+//! | `check`, `url` | validation of headers, versions and IDs; peer URLs |
+//! | `transport` | the public handle, the set of peers, and message routing |
+//! | `outgoing` | filtering of outgoing messages |
+//! | `stream`, `reader` | the writing and reading ends of streams |
+//! | `pipeline`, `snapshot`, `probe` | outgoing requests |
+//! | `serve`, `receive`, `endpoints` | incoming requests |
+//! | `client` | non-raft requests: joining, versions, and forwarding to the leader |
 //! | `secure` | TLS |
-//! | `http` · `io` · `link` · `metrics` | connections, deadlines, what is known of one peer, counters |
+//! | `http`, `io`, `link`, `metrics` | connections, deadlines, per-peer state, counters |
 //!
-//! Everything runs on one single-threaded runtime, the peer thread; nothing blocks it: files are read and written by
-//! threads that may block. Messages may be lost here, at any time, and raft knows how to live with it. They are never
-//! waited for: a full queue drops, and reports.
+//! The transport runs on one single-threaded runtime, the peer thread, which must not block. File I/O runs on blocking threads. Messages can be dropped at any time, which raft tolerates. Sending never waits: a full queue drops the message and reports it.
 //!
-//! | queue | limit | past it |
+//! | resource | limit | when exceeded |
 //! |---|---|---|
-//! | messages of a stream | 4096 | dropped, reported unreachable |
-//! | messages of a pipeline | 64, and 4 on their way | the same; a MsgSnap is also reported as failed |
-//! | database images to a peer | 1 | reported as failed |
-//! | database images that arrive | 4 | refused with 500 |
-//! | pieces of an image | 2 to the network, 16 to the disk | the other side waits |
-//! | bytes of POSTs that are being read | 1 GiB | refused with 400 |
-//! | a message; before an image | 512 MiB; 64 MiB | the stream is closed; refused with 400 |
-//! | connections of a listener | 1024 | who has been silent for longest has to go, or the next waits |
-//! | remotes | 64 | not answered |
+//! | messages queued for a stream | 4096 | dropped; the peer is reported unreachable |
+//! | messages of a pipeline | 64 queued, 4 in flight | as above; a MsgSnap is also reported as failed |
+//! | outgoing database snapshots per peer | 1 | reported as failed |
+//! | incoming database snapshots | 4 | rejected with status 500 |
+//! | buffered snapshot chunks | 2 for the network, 16 for the disk | the producer waits |
+//! | POST bodies being read | 1 GiB | rejected with status 400 |
+//! | message size; snapshot message size | 512 MiB; 64 MiB | the stream is closed; rejected with status 400 |
+//! | connections per listener | 1024 | the longest idle one is closed, or the new one waits |
+//! | remotes | 64 | further remotes get no messages |
 //!
-//! Invariants:
-//! * A Go member survives everything we send (section 11): 403 and 410 only for members that were removed or messages to
-//!   another member; streams are never silent for 5 s; a msgapp stream begins with a whole message.
-//! * We survive everything anybody sends: limits, deadlines, no panic.
+//! # Invariants
+//!
+//! * Nothing that this transport sends may crash a Go member. Statuses 403 and 410 are only used for removed members or misaddressed messages, a stream is never idle for 5 s, and a msgapp stream starts with a full message.
+//! * No input may crash this member: all input is subject to limits and deadlines.
 
 mod ask;
 mod check;

@@ -1,7 +1,7 @@
-//! Plain HTTP on the client port (reference/http.md): who may ask, and who answers.
+//! Access control and routing for plain HTTP requests on the client port.
 //!
 //! ```text
-//! access (paths of old, Host, CORS, OPTIONS) ─► /v3/… gateway, /version, /health …, /metrics, /debug/…
+//! access (legacy paths, Host, CORS, OPTIONS) ─► /v3/… gateway, /version, /health …, /metrics, /debug/…
 //! ```
 
 use crate::answers::Body;
@@ -24,42 +24,42 @@ use std::sync::Arc;
 pub(crate) const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// etcd's text for a certificate that names a user (CVE-2018-16886).
+/// Go etcd's error message for a gateway request whose client certificate has a common name (CVE-2018-16886).
 const PASSED_OVER: &str =
     "CommonName of client sending a request against gateway will be ignored and not used as expected";
 
-/// What a listener's clients can have.
+/// The protocols and endpoints that a client listener serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Offer {
     /// gRPC and HTTP on one port.
     #[default]
     All,
-    /// `--listen-client-urls` where HTTP has addresses of its own.
+    /// gRPC only: `--listen-client-urls` when HTTP has separate listeners.
     Grpc,
-    /// `--listen-client-http-urls`.
+    /// HTTP only: `--listen-client-http-urls`.
     Http,
-    /// `--listen-metrics-urls`: metrics and health alone, whoever asks.
+    /// Only the metrics and health endpoints, without access checks: `--listen-metrics-urls`.
     Metrics,
 }
 
-/// Settings of plain HTTP.
+/// Configuration of the HTTP endpoints and of request tracing.
 #[derive(Clone, Debug)]
 pub struct Web {
-    /// `--enable-grpc-gateway`.
+    /// Whether the JSON gateway is served (`--enable-grpc-gateway`).
     pub gateway: bool,
-    /// `--cors`; empty or `*`: all.
+    /// Allowed CORS origins (`--cors`). An empty list or `*` allows all.
     pub cors: Vec<String>,
-    /// `--host-whitelist`; empty or `*`: all.
+    /// Allowed `Host` header values (`--host-whitelist`). An empty list or `*` allows all.
     pub host_whitelist: Vec<String>,
-    /// `--metrics=extensive`.
+    /// Whether gRPC latency histograms are exported (`--metrics=extensive`).
     pub extensive: bool,
-    /// `/debug/pprof/`: `--enable-pprof`, or debug level.
+    /// Whether `/debug/pprof/` is served (`--enable-pprof` or the debug log level).
     pub profiles: bool,
-    /// `/debug/requests` and `/debug/events`: debug level.
+    /// Whether `/debug/requests` and `/debug/events` are served (debug log level).
     pub traces: bool,
-    /// Fields of HTTP/2 requests are printed (`GODEBUG=http2debug=2`).
+    /// Whether HTTP/2 request headers are printed to stderr (`GODEBUG=http2debug=2`).
     pub fields: bool,
-    /// Who is told of calls (`--enable-distributed-tracing`).
+    /// The tracer that creates spans for calls (`--enable-distributed-tracing`).
     pub spans: Option<Arc<dyn Spans>>,
 }
 
@@ -83,7 +83,7 @@ impl Web {
         list.is_empty() || list.iter().any(|known| known == "*" || known == given)
     }
 
-    /// What browsers are told of an origin.
+    /// Returns the `Access-Control-Allow-Origin` value for a request, or `None` if its origin is not allowed.
     fn shared_with(&self, headers: &HeaderMap) -> Option<HeaderValue> {
         if Web::is_allowed(&self.cors, "*") {
             return Some(HeaderValue::from_static("*"));
@@ -93,7 +93,7 @@ impl Web {
     }
 }
 
-/// Answers a request of HTTP.
+/// Serves a plain HTTP request.
 pub(crate) async fn plain<M: Member>(
     port: Arc<Port<M>>,
     offer: Offer,
@@ -126,7 +126,7 @@ pub(crate) async fn plain<M: Member>(
         Source::Http(request.into_body()).spend().await;
         return response;
     }
-    // The gateway's calls are nobody's but a token's: a certificate that names somebody else would be passed over.
+    // Gateway calls authenticate only by token. Reject a certificate with a common name instead of silently ignoring it.
     let is_named = visitor.common_name.is_some_and(|name| !name.is_empty());
     if is_named && port.web.gateway && path.starts_with("/v3/") && port.services.0.is_auth_enabled() {
         Source::Http(request.into_body()).spend().await;
@@ -184,7 +184,7 @@ async fn answered<M: Member>(
     }
 }
 
-/// What a port for metrics offers, too; `None` of anything else.
+/// Serves the metrics and health endpoints, which a metrics listener also provides. Returns `None` for other paths.
 async fn observed<M: Member>(port: &Arc<Port<M>>, path: &str, request: &Request<Incoming>) -> Option<Response<Body>> {
     if path == "/metrics" {
         return Some(metrics::scrape(&*port.services.0, port.web.extensive, request.headers()));
@@ -201,7 +201,7 @@ fn version<M: Member>(member: &M) -> Response<Body> {
     answer(StatusCode::OK, JSON, text)
 }
 
-/// Go's mux sends whoever asks for a folder by its bare name to the folder.
+/// Redirects a directory path without its trailing slash to `directory`, as Go's `ServeMux` does.
 pub(crate) fn below(method: &Method, folder: &'static str) -> Response<Body> {
     redirect(method, HeaderValue::from_static(folder))
 }
@@ -257,12 +257,12 @@ fn not_found() -> Response<Body> {
     error(StatusCode::NOT_FOUND, "404 page not found")
 }
 
-/// As Go's `http.Error`.
+/// Builds a plain text error response like Go's `http.Error`.
 pub(crate) fn error(code: StatusCode, text: impl std::fmt::Display) -> Response<Body> {
     said(code, format!("{text}\n"))
 }
 
-/// Text that no browser is to take for something else.
+/// Builds a plain text response with content type sniffing disabled.
 pub(crate) fn said(code: StatusCode, text: impl Into<Bytes>) -> Response<Body> {
     let mut response = answer(code, TEXT, text);
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -276,7 +276,7 @@ pub(crate) fn answer(code: StatusCode, content_type: HeaderValue, text: impl Int
     response
 }
 
-/// The host of `host:port`; all of what has another form (etcd `httputil.GetHostname`).
+/// Returns the host part of `host:port`, or the whole input if it has another form (Go etcd's `httputil.GetHostname`).
 fn host_name(given: &str) -> &str {
     let name = match given.strip_prefix('[') {
         Some(address) => address.split_once("]:").map(|(name, _)| name),
@@ -297,7 +297,7 @@ fn misdirected(host: &str) -> String {
     )
 }
 
-/// Undoes percent signs, and `+` for a space in a query; `None` where they stand for nothing.
+/// Percent-decodes `text`, and also converts `+` to a space if `query` is set. Returns `None` for an invalid escape or invalid UTF-8.
 pub(crate) fn unescape(text: &str, query: bool) -> Option<String> {
     let mut bytes = text.bytes();
     let mut out = Vec::with_capacity(text.len());

@@ -35,7 +35,7 @@ const IDLE_MIN_TIME: Duration = Duration::from_secs(2 * 60 * 60);
 /// How long a client may take to reveal its protocol. hyper's timeouts apply after that. This exceeds the 90 s for which
 /// Go's HTTP client keeps a connection that it dialed in advance.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// Number of strikes that are tolerated (grpc-go's `maxPingStrikes`).
+/// Number of premature pings that are tolerated before the connection is closed (grpc-go's `maxPingStrikes`).
 const STRIKES_MAX: u32 = 2;
 /// How long to wait for the client to close its direction. grpc-go waits equally long.
 const LINGER: Duration = Duration::from_secs(1);
@@ -59,7 +59,7 @@ const CHARGE_STEP: usize = 128 << 10;
 /// the first request, and it keeps the streams that the client has already reset until then.
 const BURST_MAX: usize = 8 << 20;
 
-/// A client connection with the rules of this module applied.
+/// A client connection with keepalive enforcement, memory accounting and graceful closing.
 #[derive(Debug)]
 pub(crate) struct Policed<S> {
     stream: S,
@@ -87,9 +87,9 @@ enum Phase {
 struct Http1 {
     /// The number of bytes received since the server last wrote, which bounds the size of an unfinished request head.
     unanswered: usize,
-    /// Whether those bytes begin with GET or HEAD.
+    /// Whether the current request's method is GET or HEAD.
     is_get: bool,
-    /// Delays the end of the input.
+    /// Timer that delays reporting a client's half-close to hyper.
     half_close: Option<Pin<Box<Sleep>>>,
 }
 

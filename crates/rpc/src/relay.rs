@@ -1,5 +1,4 @@
-//! Connections whose requests somebody else answers: TLS, limits and the policing of pings are those of a member's doors.
-//! A proxy serves so.
+//! Serves connections with a custom request handler, for the proxy. TLS, limits and keepalive enforcement are shared with a member's client port.
 
 use crate::budget::Owner;
 use crate::footprint::decoded_footprint;
@@ -25,16 +24,16 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Answers a proxy's requests.
+/// The request handler of a proxy.
 pub trait Relay: Clone + Send + Sync + 'static {
-    /// What answers are made of.
+    /// The type of response bodies.
     type Body: Body<Data = Bytes, Error: Into<Box<dyn std::error::Error + Send + Sync>>> + Send + 'static;
 
-    /// Answers one request; `is_encrypted`: its connection speaks TLS.
+    /// Handles one request. `is_encrypted` is true if its connection uses TLS.
     fn answer(&self, request: Request<Incoming>, is_encrypted: bool) -> Answering<Self::Body>;
 }
 
-/// An answer in the making.
+/// A boxed future that resolves to an HTTP response.
 pub type Answering<B> = Pin<Box<dyn Future<Output = Response<B>> + Send>>;
 
 /// A gRPC request body that yields whole, uncompressed messages and counts them against the memory budget for requests.
@@ -100,7 +99,7 @@ impl Body for Metered {
     }
 }
 
-/// Serves `connections` for ever.
+/// Serves each connection from `connections` with `relay`, until the channel closes.
 pub async fn relay(mut connections: mpsc::UnboundedReceiver<Connection>, limits: Limits, relay: impl Relay) {
     let (builder, pace) = (Arc::new(builder(&limits)), tls::Pace::default());
     while let Some(connection) = connections.recv().await {

@@ -21,7 +21,7 @@ use tonic::Status;
 
 const SOFT_LIMIT: usize = 512 << 20;
 const HARD_LIMIT: usize = 1 << 30;
-/// Exceeds the default request limit, so that a read of one key never waits for other connections.
+/// Size in bytes above which a response is subject to `HARD_LIMIT`. It exceeds the default request limit, so that a read of one key never waits for other connections.
 const LARGE: usize = 2 << 20;
 /// A connection has stopped reading if it takes less than [`STALL_BYTES`] within this time.
 const STALL_TIME: Duration = Duration::from_secs(2);
@@ -32,7 +32,7 @@ const HOST_MIN: usize = 64 << 20;
 /// Size in bytes up to which a response is not counted in [`UNDELAYED`]. It equals the send buffer of a stream.
 const UNDELAYED_EXEMPT: usize = 128 << 10;
 
-/// Larger than [`HARD_LIMIT`], because the chunks of a RangeStream count here too and should be delayed first.
+/// Memory budget for unsent responses that cannot be recomputed. It exceeds [`HARD_LIMIT`], because the chunks of a RangeStream count here too and should be delayed first.
 static UNDELAYED: Budget = Budget::new(HARD_LIMIT / 2 * 3);
 /// Limits the RangeStream steps that are being read, because their size is not known yet.
 static STREAM_STEPS: Semaphore = Semaphore::const_new(16);

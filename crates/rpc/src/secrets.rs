@@ -1,25 +1,25 @@
-//! Flags as they may be shown: logs and pages of figures are read by more people than may know a password.
+//! Redacts passwords in command-line flags before they appear in logs or on debug pages.
 
-/// What stands for a secret.
+/// The placeholder for a redacted secret.
 const HIDDEN: &str = "***";
 
-/// The words that this process was started with, without secrets.
+/// Returns the command-line arguments of this process, with secrets redacted.
 pub fn command_line() -> Vec<String> {
     without_secrets(std::env::args_os().map(|word| word.to_string_lossy().into_owned()))
 }
 
-/// A flag's value, without its secret; flags are named without dashes.
+/// Returns a flag's value with any secret redacted. `flag` is the name without leading dashes.
 pub fn shown(flag: &str, value: &str) -> String {
     match value.split_once(':') {
         _ if flag.contains("password") => HIDDEN.to_owned(),
-        // `name:password`.
+        // The value has the form `name:password`.
         Some((name, _)) if flag == "discovery-user" => format!("{name}:{HIDDEN}"),
         _ => value.to_owned(),
     }
 }
 
 fn without_secrets(words: impl Iterator<Item = String>) -> Vec<String> {
-    // A flag whose value is the next word.
+    // The previous flag, if its value is the next argument.
     let mut before: Option<String> = None;
     let one = |word: String| {
         if let Some(flag) = before.take() {

@@ -1,5 +1,4 @@
-//! What a listener's connections go through before requests are read: nothing, a TLS handshake, or whichever of both the
-//! client has in mind. It happens on the thread that will serve the connection.
+//! Sets up an accepted client connection as plaintext or TLS, or detects which of the two the client uses. This runs on the thread that will serve the connection.
 
 use crate::dispatch::Visitor;
 use crate::policed::SILENCE_MAX;
@@ -19,17 +18,17 @@ const HANDSHAKE: u8 = 0x16;
 pub enum Security {
     Plain,
     Tls(Guard),
-    /// Addresses that stand in an `http` URL and in an `https` one: the first byte tells.
+    /// Accepts both plaintext and TLS, distinguished by the first byte. Used for an address that appears in both an `http` and an `https` URL.
     Either(Guard),
 }
 
-/// TLS, and what is asked of those who showed a certificate.
+/// The TLS server of a listener and its rules for client certificates.
 #[derive(Clone)]
 pub struct Guard {
     pub server: Arc<Server>,
-    /// Certificates stand for users (`--client-cert-auth`).
+    /// Whether a client certificate's common name identifies an etcd user (`--client-cert-auth`).
     pub names_users: bool,
-    /// Certificates have to be for the address that they come from, where given.
+    /// If set, a client certificate must be valid for the address that the connection comes from.
     pub addresses: Option<NamesOf>,
 }
 
@@ -43,19 +42,19 @@ impl std::fmt::Debug for Security {
     }
 }
 
-/// A connection whose requests can be read.
+/// A client connection that is ready for requests, after its TLS handshake if it has one.
 pub(crate) enum Secured<S> {
     Plain(S),
     Tls(Box<ServerStream<S>>, Visitor),
 }
 
-/// What clients connect by.
+/// A TCP or Unix socket connected to a client.
 pub(crate) trait Socket: AsyncRead + AsyncWrite + Unpin + Send + Sync + 'static {
-    /// The first byte that came, which stays there; `None`: the client went away without one.
+    /// Returns the first byte without consuming it, or `None` if the client disconnected without sending any.
     fn peek(&self) -> impl Future<Output = io::Result<Option<u8>>> + Send;
-    /// Where it comes from.
+    /// Returns the client's address, or `None` for a Unix socket.
     fn remote(&self) -> Option<std::net::SocketAddr>;
-    /// Where it came to.
+    /// Returns the local address, or `None` for a Unix socket.
     fn local(&self) -> Option<std::net::SocketAddr>;
 }
 
@@ -74,7 +73,7 @@ impl Socket for TcpStream {
     }
 }
 
-/// A listener of both families shows addresses of IPv4 as such of IPv6.
+/// Converts an IPv4-mapped IPv6 address, as reported by a dual-stack listener, to IPv4.
 fn canonical(address: std::net::SocketAddr) -> std::net::SocketAddr {
     std::net::SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -96,7 +95,7 @@ impl Socket for UnixStream {
 }
 
 impl Security {
-    /// Makes a connection readable; `None`: it was rejected, or is gone, and that is logged.
+    /// Performs the TLS handshake if one is needed. Returns `None` if the client disconnected or was rejected. Rejections are logged.
     pub(crate) async fn take<S: Socket>(&self, stream: S, pace: &Pace) -> Option<Secured<S>> {
         match self {
             Security::Plain => Some(Secured::Plain(stream)),
@@ -104,7 +103,7 @@ impl Security {
             Security::Either(guard) => match pace.await_first(timeout(SILENCE_MAX, stream.peek())).await {
                 Ok(Ok(Ok(Some(HANDSHAKE)))) => guard.take(stream, pace).await,
                 Ok(Ok(Ok(Some(_)))) => Some(Secured::Plain(stream)),
-                // It went away, said nothing for too long, or had to make room.
+                // The client disconnected, timed out, or was evicted in favor of newer connections.
                 Ok(Ok(Ok(None) | Err(_)) | Err(_)) | Err(_) => None,
             },
         }

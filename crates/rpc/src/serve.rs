@@ -1,4 +1,4 @@
-//! Connections: accepting, limits, graceful stop.
+//! Accepts and serves client connections, with limits and graceful shutdown.
 
 use crate::backend::Member;
 use crate::dispatch::{Door, Port, Visitor};
@@ -17,43 +17,46 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 
-/// Bytes that a message may have beyond `max-request-bytes` (etcd `grpcOverheadBytes`).
+/// Number of bytes by which a message may exceed `--max-request-bytes` (Go etcd's `grpcOverheadBytes`).
 const OVERHEAD: usize = 512 * 1024;
-/// How long open calls may take once a stop was asked for.
+/// How long a graceful shutdown waits for open calls.
 const STOP_TIMEOUT: Duration = Duration::from_secs(7);
 /// HTTP/2 flow-control window of a stream, in bytes.
 pub(crate) const STREAM_WINDOW: u32 = 1 << 20;
 /// HTTP/2 flow-control window of a connection, in bytes. h2 closes a connection that has more than one small DATA frame
 /// buffered per 512 bytes of this window. This size allows a full stream window of keepalives or watch requests.
 const CONNECTION_WINDOW: u32 = 64 << 20;
-/// Bytes of a stream's answer that wait for the socket. A thread's other calls wait while they are written.
+/// Maximum number of response bytes buffered per stream. It is small because writing them delays the thread's other calls.
 const SEND_BUFFER: usize = 128 << 10;
 /// Maximum number of fields in an HTTP/1 request head. hyper allocates this many slots for each request.
 const HTTP1_FIELDS_MAX: usize = 1000;
-/// What grpc-go takes where etcd gives it no policy: between a client's pings, before a server's, and for its answer.
+/// grpc-go's default minimum interval between a client's pings.
 const PING_MIN_TIME: Duration = Duration::from_secs(5 * 60);
+/// grpc-go's default interval between the server's pings.
 const PING_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
+/// grpc-go's default timeout for the acknowledgment of a server ping.
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
-/// Election timeouts without a leader that a stream bears (etcd `maxNoLeaderCnt`).
+/// Number of election timeouts without a leader after which streams that require one are closed (Go etcd's `maxNoLeaderCnt`).
 const NO_LEADER_MAX: u32 = 3;
-/// Pause after a failed accept.
+/// Delay before retrying after a failed accept.
 const ACCEPT_BREATH: Duration = Duration::from_millis(50);
 
 /// Limits of the client port.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Bytes; a message may have 512 KiB more.
+    /// Maximum request size in bytes. A gRPC message may be up to 512 KiB larger.
     pub max_request_bytes: usize,
-    /// Of one connection. Zero: no limit, as in grpc-go.
+    /// Maximum number of concurrent streams per connection. As in grpc-go, zero means no limit.
     pub max_concurrent_streams: u32,
-    /// Clients that ping more often are told `too_many_pings` and disconnected. Zero: grpc-go's five minutes.
+    /// Minimum interval between client pings. Clients that ping more often are disconnected with `too_many_pings`. Zero selects grpc-go's default of 5 minutes.
     pub keepalive_min_time: Duration,
-    /// Server pings, and how long their answers may take. Either zero: grpc-go's two hours and twenty seconds.
+    /// Interval between server pings. If this or `keepalive_timeout` is zero, grpc-go's defaults of 2 hours and 20 seconds apply.
     pub keepalive_interval: Duration,
+    /// How long to wait for a client to acknowledge a server ping.
     pub keepalive_timeout: Duration,
-    /// Unary calls that take longer are logged (`request stats`).
+    /// Unary calls that take longer than this are logged as `request stats`.
     pub slow_call: Duration,
-    /// Streams that want a leader end after three of these without one.
+    /// The raft election timeout. Streams that require a leader are closed after three of these without one.
     pub election_timeout: Duration,
 }
 
@@ -62,7 +65,7 @@ impl Limits {
         self.max_request_bytes.saturating_add(OVERHEAD)
     }
 
-    /// How long a stream that wants a leader goes on without.
+    /// Returns how long a stream that requires a leader stays open without one.
     pub(crate) fn leaderless(&self) -> Duration {
         self.election_timeout * NO_LEADER_MAX
     }
@@ -79,14 +82,14 @@ impl Limits {
     }
 }
 
-/// Where clients connect.
+/// A TCP or Unix socket listener for client connections.
 #[derive(Debug)]
 pub enum Listener {
     Tcp(TcpListener),
     Unix(UnixListener),
 }
 
-/// An accepted connection on its way to the thread that will serve it. It holds its place among those allowed.
+/// An accepted connection that is passed to its serving thread. It holds a permit of the listener's connection limit.
 #[derive(Debug)]
 pub struct Connection {
     pub(crate) stream: Stream,
@@ -95,7 +98,7 @@ pub struct Connection {
     pub(crate) slot: OwnedSemaphorePermit,
 }
 
-/// Not tied to a runtime yet.
+/// A socket that is not registered with a tokio runtime yet.
 #[derive(Debug)]
 pub(crate) enum Stream {
     Tcp(std::net::TcpStream),
@@ -115,7 +118,7 @@ impl Listener {
     }
 }
 
-/// How many connections a listener may have: some of its own, so that it is heard when others have taken all that is shared.
+/// The connection limit of a listener. Each listener has a few reserved permits, so that it stays reachable when other listeners exhaust the shared pool.
 #[derive(Clone, Debug)]
 pub struct Places {
     own: Arc<Semaphore>,
@@ -123,12 +126,12 @@ pub struct Places {
 }
 
 impl Places {
-    /// For a listener alone.
+    /// Creates a limit of `count` connections for a single listener.
     pub fn new(count: usize) -> Places {
         Places { own: Arc::new(Semaphore::new(count)), shared: Arc::new(Semaphore::new(0)) }
     }
 
-    /// For each of so many listeners of one process, `count` in all, but at least one each.
+    /// Creates one limit for each of `listeners` listeners. They allow `count` connections in total, but at least one each.
     pub fn shared(count: usize, listeners: usize) -> impl Iterator<Item = Places> {
         const OWN: usize = 8;
         let own = (count / listeners.max(1)).clamp(1, OWN);
@@ -146,10 +149,10 @@ impl Places {
     }
 }
 
-/// Accepts connections for `offer`, while there are `places` for them, and deals them out to `threads` in turn, until `stop`.
+/// Accepts connections within `limit` and distributes them round-robin to `threads`, until `stop` becomes true.
 ///
 /// # Errors
-/// The serving threads are gone.
+/// Fails if a serving thread has exited.
 pub async fn accept(
     listener: Listener,
     (offer, security): (Offer, Security),
@@ -171,7 +174,7 @@ pub async fn accept(
             match stream {
                 Ok(stream) => break stream,
                 Err(e) => {
-                    // Out of descriptors, or the client is gone already: go on after a breath.
+                    // File descriptors are exhausted or the client has already disconnected. Retry after a short delay.
                     tracing::warn!(error = %e, "failed to accept a client connection");
                     tokio::time::sleep(ACCEPT_BREATH).await;
                 }
@@ -249,10 +252,10 @@ pub async fn serve<M: Member>(
     }
 }
 
-/// Serves one connection to its end.
+/// Serves one connection until it closes.
 ///
 /// # Errors
-/// How the connection ended.
+/// Returns the error that ended the connection.
 pub async fn serve_one<M, S>(stream: S, member: Arc<M>, limits: Limits) -> Result<(), String>
 where
     M: Member,
@@ -273,11 +276,11 @@ where
     cork.around(connection.into_owned()).await.map_err(|e| e.to_string())
 }
 
-/// What every connection of a thread shares.
+/// State shared by all connections of a network thread.
 struct Server<M> {
     builders: Arc<Builders>,
     port: Arc<Port<M>>,
-    /// Of handshakes.
+    /// Limits TLS handshakes.
     pace: tls::Pace,
 }
 
@@ -287,7 +290,7 @@ impl<M> Clone for Server<M> {
     }
 }
 
-/// Of connections that speak what they like, gRPC alone, and HTTP alone: Go's servers then speak one version, too.
+/// Connection builders for mixed, gRPC-only and HTTP-only listeners. As in Go etcd, the last two each accept only one HTTP version.
 struct Builders {
     all: auto::Builder<TokioExecutor>,
     grpc: auto::Builder<TokioExecutor>,
@@ -299,7 +302,7 @@ impl Builders {
         Builders { all: builder(limits), grpc: builder(limits).http2_only(), http: builder(limits).http1_only() }
     }
 
-    /// With TLS, HTTP alone may be HTTP/2, too.
+    /// Returns the builder for a connection. With TLS, an HTTP-only listener also accepts HTTP/2.
     fn of(&self, offer: Offer, is_encrypted: bool) -> &auto::Builder<TokioExecutor> {
         match offer {
             Offer::All => &self.all,
@@ -319,7 +322,7 @@ impl<M: Member> Server<M> {
         slot: OwnedSemaphorePermit,
     ) {
         if let Security::Plain = *security {
-            // A future of its own: it has no room for a handshake.
+            // Spawn a separate, smaller future that does not include the TLS handshake state.
             let visitor = Visitor::plain(&stream);
             tokio::spawn(self.clone().talk(stream, offer, visitor, watcher, slot));
             return;
@@ -342,7 +345,7 @@ impl<M: Member> Server<M> {
         });
     }
 
-    /// Serves a connection whose bytes can be read.
+    /// Serves HTTP on a connection whose TLS handshake, if any, is complete.
     async fn talk<S>(self, stream: S, offer: Offer, visitor: Visitor, watcher: Watcher, slot: OwnedSemaphorePermit)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,

@@ -1,4 +1,4 @@
-//! What the services have in common, and those of the member's that are streams.
+//! Helpers shared by the gRPC services, and the handlers of RangeStream, Snapshot and Watch.
 
 use crate::answers::{Body, Streamed, Terms};
 use crate::backend::{Answer, Caller, Member};
@@ -14,7 +14,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tonic::Status;
 
-/// The services over one member.
+/// The gRPC service implementations for one member.
 pub(crate) struct Services<M>(pub Arc<M>);
 
 impl<M> Clone for Services<M> {
@@ -23,14 +23,14 @@ impl<M> Clone for Services<M> {
     }
 }
 
-/// etcd's error as a gRPC status.
+/// Converts an etcd error to a gRPC status.
 pub(crate) fn status(e: &api::Error) -> Status {
     Status::new(tonic::Code::from_i32(e.code() as i32), e.message())
 }
 
-/// A fault of ours.
+/// Returns the status for a response whose type does not match its request, which indicates a bug.
 pub(crate) fn unexpected(answer: &Response) -> Status {
-    Status::internal(format!("the member answered {answer:?}"))
+    Status::internal(format!("unexpected response type from the member: {answer:?}"))
 }
 
 impl<M: Member> Services<M> {
@@ -74,7 +74,7 @@ impl<M: Member> Services<M> {
         let (failed, failure) = oneshot::channel();
         let ledger = crate::watch_ledger::WatchLedger::new(requests.owner());
         let watching = Watching::new(stream.responses, stream.taken, failure, ledger.clone());
-        // A task of its own: requests are taken also while the client does not read the responses.
+        // Read requests in a separate task, so that they are processed even while the client is not reading responses.
         tokio::spawn(forward(requests, stream.requests, failed, ledger, spans.clone()));
         Streamed::appending(watching.traced(spans), crate::streams::Responses::append, |_| false, terms)
     }

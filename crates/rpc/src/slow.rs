@@ -1,5 +1,4 @@
-//! `request stats`: the line of a unary call that took longer than `--warning-unary-request-duration`, and of every one at
-//! debug level (etcd `logUnaryRequestStats`). And requests as etcd's log shows them: keys, but no values, no passwords.
+//! Logs `request stats` for unary calls that exceed `--warning-unary-request-duration`, and for all of them at debug level (Go etcd's `logUnaryRequestStats`). Requests are formatted as in Go etcd's log: with keys, but without values or passwords.
 
 use crate::metrics::calls::Counted;
 use api::pb::etcdserverpb as pb;
@@ -11,10 +10,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What etcd has for a figure that it does not know.
+/// The value that Go etcd logs for an unknown count or size.
 const UNKNOWN: i64 = -1;
 
-/// What is remembered of a call until it is answered. References, so that calls stay small.
+/// The data retained during a call for its `request stats` line. It holds only shared references, to keep the call's future small.
 #[derive(Default)]
 pub(crate) struct Remembered {
     remote: Option<Arc<SocketAddr>>,
@@ -22,8 +21,7 @@ pub(crate) struct Remembered {
     answered: Answered,
 }
 
-/// What an answer says about its request: how many it found, whether a transaction's comparisons held, or nothing that is
-/// shown. A number, so that calls stay small.
+/// The part of a response that is logged: a key count, whether a transaction succeeded, or nothing. It is packed into one integer to keep the call's future small.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Answered(i64);
 
@@ -45,7 +43,7 @@ impl Default for Answered {
     }
 }
 
-/// The figures of a line, in its order: what was asked, its bytes, what was found.
+/// The request and response statistics of a `request stats` line.
 #[derive(Debug, PartialEq, Eq)]
 struct Figures {
     asked: i64,
@@ -79,7 +77,7 @@ impl Remembered {
         };
     }
 
-    /// The call has been answered with `bytes`, or with an error.
+    /// Logs a completed call if it took longer than `slow` or debug logging is enabled. `bytes` is the response size, or `None` after an error.
     pub fn tell(&self, counted: &Counted, slow: Duration, bytes: Option<u64>) {
         let took = counted.begun.elapsed();
         let slow = took > slow;
@@ -112,7 +110,7 @@ impl Remembered {
                 )
             };
         }
-        // As etcd: at debug level all are told as that, the slow ones too.
+        // As in Go etcd, even slow calls are logged at debug level when that level is enabled.
         if tracing::enabled!(tracing::Level::DEBUG) { line!(debug) } else { line!(warn) }
     }
 }
@@ -129,7 +127,7 @@ fn figures(method: &str, request: &Bytes, answered: Answered) -> Figures {
     shown(method, request).map_or_else(unknown, |content| of(i64::from(method.ends_with("Put")), found, content))
 }
 
-/// What is shown of a request; `None` of one that is none of the store's.
+/// Formats a Range, Put, DeleteRange or Txn request for the log. Returns `None` for other methods and invalid requests.
 fn shown(method: &str, request: &Bytes) -> Option<String> {
     match method {
         "/etcdserverpb.KV/Range" => wire::decode::<pb::RangeRequest>(request.clone()).map(|r| range_text(&r)),
@@ -143,12 +141,12 @@ fn shown(method: &str, request: &Bytes) -> Option<String> {
     .ok()
 }
 
-/// The same, or how large it is.
+/// Formats a key-value request for the log. For any other request, returns only its size.
 pub(crate) fn content(method: &str, request: &Bytes) -> String {
     shown(method, request).unwrap_or_else(|| format!("{} bytes", request.len()))
 }
 
-/// Only the operations that were chosen count.
+/// Returns the statistics of a transaction, counting only the branch that was executed.
 fn txn_figures(r: &pb::TxnRequest, answered: Answered) -> Figures {
     if answered == Answered::OTHERWISE {
         return Figures { asked: 0, bytes: 0, found: 0, content: String::new() };
@@ -159,7 +157,7 @@ fn txn_figures(r: &pb::TxnRequest, answered: Answered) -> Figures {
     Figures { asked: count(chosen.len()), bytes: count(bytes), found: 0, content: txn_text(r) }
 }
 
-/// Fields in protobuf's text form, those that are not set left out.
+/// Builds a message in protobuf text format, omitting fields with default values.
 #[derive(Default)]
 struct Text(String);
 
@@ -199,7 +197,7 @@ impl Text {
     }
 }
 
-/// As protobuf's text form quotes bytes.
+/// Escapes bytes as the protobuf text format does.
 fn escaped(bytes: &[u8]) -> String {
     let mut out = String::with_capacity(bytes.len());
     for byte in bytes {
@@ -219,7 +217,7 @@ fn escaped(bytes: &[u8]) -> String {
     out
 }
 
-/// A range as etcd's log shows it.
+/// Formats a Range request as in Go etcd's log.
 pub fn range_text(r: &pb::RangeRequest) -> String {
     Text::default()
         .bytes("key", &r.key)
@@ -238,7 +236,7 @@ pub fn range_text(r: &pb::RangeRequest) -> String {
         .0
 }
 
-/// The value's size stands for the value, which may be a secret.
+/// Formats a Put request with the value's size in place of the value, which may be secret.
 fn put_text(r: &pb::PutRequest) -> String {
     let size = i64::try_from(r.value.len()).unwrap_or(i64::MAX);
     Text::default()
@@ -256,7 +254,7 @@ fn delete_text(r: &pb::DeleteRangeRequest) -> String {
     Text::default().bytes("key", &r.key).bytes("range_end", &r.range_end).flag("prev_kv", r.prev_kv).0
 }
 
-/// A transaction as etcd's log shows it: without values.
+/// Formats a transaction as in Go etcd's log, without values.
 pub fn txn_text(r: &pb::TxnRequest) -> String {
     let mut text = String::new();
     write_txn(r, &mut text);

@@ -1,4 +1,4 @@
-//! Spans of calls, for whoever collects them (OpenTelemetry; the driver has the collector's client).
+//! Distributed tracing spans for gRPC calls. The `etcd` crate provides the OpenTelemetry exporter.
 //!
 //! Each sampled call has a span. Key-value, lease and watch requests add child spans with the names and attributes of Go
 //! etcd (`etcdserver/v3_server.go`, `v3rpc/watch.go`). Spans contain keys, but never values, passwords or tokens.
@@ -22,19 +22,19 @@ const KEY_MAX: usize = 2048;
 /// Approximate bytes of an open span with two keys of [`KEY_MAX`] bytes.
 const SPAN_COST: usize = 1024 + 2 * KEY_MAX;
 
-/// Where a call comes from, as far as spans are concerned.
+/// The connection and trace context with which a call's span starts.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Origin<'a> {
     /// The address that the client connected to.
     pub server: Option<SocketAddr>,
-    /// W3C's headers of the trace that the call is a part of.
+    /// The W3C `traceparent` header, which identifies the trace that the call belongs to.
     pub traceparent: Option<&'a str>,
     pub tracestate: Option<&'a str>,
 }
 
-/// Who makes spans of calls.
+/// Creates tracing spans for gRPC calls.
 pub trait Spans: Debug + Send + Sync {
-    /// A call begins; `None` where nobody looks at it.
+    /// Starts the span of a call. Returns `None` if the call is not sampled.
     fn begin(&self, service: &'static str, method: &'static str, origin: &Origin<'_>) -> Option<Arc<dyn Span>>;
 }
 
@@ -163,7 +163,7 @@ pub(crate) fn end_on_response(span: Box<dyn Span>, response: Answer) -> Answer {
 #[derive(Clone, Debug)]
 pub(crate) struct WatchSpans(Arc<Mutex<Watchers>>);
 
-/// `None` if the memory budget had no space for the span.
+/// The span of a watcher and its memory charge, or `None` if the memory budget was exhausted.
 type WatcherSpan = Option<(Box<dyn Span>, Charge)>;
 
 #[derive(Debug)]

@@ -1,4 +1,4 @@
-//! What flows out of streamed calls: how each kind of stream ends, and grpc-go's texts for requests that can't be read.
+//! Request forwarding and response encoding for watch streams, and grpc-go's errors for unreadable stream requests.
 
 use crate::answers::{TOGETHER, append, append_begin, append_pieces};
 use crate::backend::Told;
@@ -19,42 +19,42 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_stream::Stream;
 use tonic::Status;
 
-/// The responses of a watch stream: they end when a request can't be read, and when the member stops.
+/// The response side of a watch stream. It ends with an error if a request cannot be read or the member stops.
 pub(crate) struct Watching {
     told: mpsc::Receiver<Told>,
     taken: Arc<AtomicUsize>,
-    /// What is left of a burst.
+    /// The responses of the current burst that have not been sent yet.
     burst: Option<Parts>,
-    /// Why the client's side ended; a sender that is gone is a client that only half-closed.
+    /// Receives the error that ended the request side. A dropped sender means that the client merely half-closed.
     failed: Option<oneshot::Receiver<Status>>,
     ledger: WatchLedger,
     spans: Option<WatchSpans>,
     ended: bool,
 }
 
-/// Responses that are alike but for the watcher's id: the events are encoded already, and the header is once for all.
+/// Watch responses that differ only in their watch ID. They share pre-encoded events, and the header is encoded once.
 pub(crate) struct Parts {
     burst: Burst,
-    /// So many of its watchers have had theirs.
+    /// Number of the burst's watchers whose response has already been taken.
     told: usize,
 }
 
-/// Responses of a watch stream.
+/// One or more watch responses that are ready to be encoded.
 pub(crate) enum Responses {
     One(pb::WatchResponse),
     Parts(Parts),
 }
 
-/// Numbers of a `WatchResponse`'s fields.
+/// Protobuf field number of `WatchResponse.header`.
 const HEADER: u32 = 1;
 const WATCH_ID: u32 = 2;
-/// Bytes of the field `watch_id` at most.
+/// Maximum encoded size of the `watch_id` field, in bytes.
 const ID_MAX: usize = 11;
-/// … and of the field `header`: a tag, a length, four such numbers.
+/// Maximum encoded size of the `header` field, in bytes: a tag, a length and four varint fields.
 const HEADER_MAX: usize = 2 + 4 * ID_MAX;
 
 impl Responses {
-    /// Adds them with their prefixes, but for the end of the last that it answers.
+    /// Appends the length-prefixed responses to `out`. Returns the tail of the last one if it was too large to copy.
     pub fn append(&self, out: &mut Vec<u8>, gzip: bool) -> Result<Bytes, Status> {
         match self {
             Responses::One(response) => append(out, response, gzip).map(|()| Bytes::new()),
@@ -68,7 +68,7 @@ impl Parts {
         &self.burst.watch_ids[self.told..]
     }
 
-    /// Bytes that each takes at most.
+    /// Returns an upper bound on the encoded size of each response, in bytes.
     fn each(&self) -> usize {
         PREFIX + HEADER_MAX + ID_MAX + self.burst.events.encoded().len()
     }
@@ -77,7 +77,7 @@ impl Parts {
         let events = self.burst.events.encoded();
         let (mut header, mut id) = ([0; HEADER_MAX], [0; ID_MAX]);
         let header = field(&mut header, |room| prost::encoding::message::encode(HEADER, &self.burst.header, room));
-        // Fields in the order of their numbers, as everyone encodes them.
+        // Encode fields in field number order, like standard protobuf encoders.
         if let [watch_id] = self.watch_ids()
             && events.len() > PIECE
             && !gzip
@@ -93,7 +93,7 @@ impl Parts {
         Ok(Bytes::new())
     }
 
-    /// The first of them, as many as go out together; `None` where that is all.
+    /// Splits off the leading responses that fit in `max_bytes`, and at least one. Returns `None` if that would be all of them.
     fn split(&mut self, together: usize) -> Option<Parts> {
         let count = (together / self.each()).max(1);
         if count >= self.watch_ids().len() {
@@ -113,7 +113,7 @@ fn id_field(room: &mut [u8; ID_MAX], watch_id: i64) -> &[u8] {
     }
 }
 
-/// What `encode` writes into `room`.
+/// Runs `encode` on `buffer` and returns the part that was written.
 fn field(room: &mut [u8], encode: impl FnOnce(&mut &mut [u8])) -> &[u8] {
     let mut left = &mut *room;
     encode(&mut left);
@@ -136,12 +136,12 @@ impl Watching {
         Watching { spans, ..self }
     }
 
-    /// The next of a burst that has begun, as many as go out together.
+    /// Returns the next batch of responses from the current burst, if there is one.
     fn next_parts(&mut self) -> Option<Parts> {
         self.burst.as_mut()?.split(TOGETHER).or_else(|| self.burst.take())
     }
 
-    /// Why the client's side ended, if it failed.
+    /// Returns the error that ended the request side of the stream, if any.
     fn poll_failed(&mut self, cx: &mut Context<'_>) -> Option<Status> {
         let failed = self.failed.as_mut()?;
         let Poll::Ready(outcome) = Pin::new(failed).poll(cx) else { return None };
@@ -187,8 +187,7 @@ impl Stream for Watching {
                 }
                 None => {
                     this.ended = true;
-                    // A member that stops: Unavailable, so that clients go on elsewhere. Canceled would end Go's
-                    // watchers for good.
+                    // The member is stopping. Unavailable makes clients resume on another member, whereas Canceled would close clientv3's watchers permanently.
                     return Poll::Ready(Some(Err(status(&api::Error::Stopped))));
                 }
             }
@@ -198,8 +197,7 @@ impl Stream for Watching {
     }
 }
 
-/// Passes a watch stream's requests on until either side ends. Half-closing is fine: the responses go on. Dropping them
-/// ends the stream.
+/// Forwards a watch stream's requests to the member until either side closes. Responses continue after a half-close. Only dropping the response side ends the stream.
 pub(crate) async fn forward(
     mut incoming: Messages,
     requests: mpsc::Sender<pb::WatchRequest>,
@@ -212,7 +210,7 @@ pub(crate) async fn forward(
             message = incoming.message() => message.map_err(unreadable),
             () = requests.closed() => return,
         };
-        // From a slice, so that its fields are copied: watchers keep them, and must not keep a whole frame.
+        // Decode from a slice to copy the fields, so that watchers do not keep a whole frame alive.
         let request = message.and_then(|message| {
             message
                 .map(|bytes| api::wire::decode::<pb::WatchRequest>(&bytes[..]))
@@ -237,18 +235,18 @@ pub(crate) async fn forward(
         }
     };
     count_failure("watch", &why);
-    // The receiver is gone if the client is.
+    // Sending fails only if the client has disconnected.
     drop(failed.send(why));
 }
 
-/// A stream's request could not be had, which counts unless its client called it off.
+/// Records a failure to receive a stream request in the metrics, unless the client canceled the stream.
 pub(crate) fn count_failure(api: &str, why: &Status) {
     if why.code() != tonic::Code::Cancelled {
         crate::metrics::STREAM_FAILURES.with(&["receive", api], crate::metrics::Counter::inc);
     }
 }
 
-/// What grpc-go tells a client whose streamed request can't be read.
+/// Returns grpc-go's status for a stream request that cannot be read.
 pub(crate) fn unreadable(why: Unread) -> Status {
     match why {
         Unread::Cut => Status::internal("unexpected EOF"),
@@ -256,7 +254,7 @@ pub(crate) fn unreadable(why: Unread) -> Status {
     }
 }
 
-/// … or not be decoded.
+/// Returns grpc-go's status for a stream request that cannot be decoded.
 pub(crate) fn malformed(e: &DecodeError) -> Status {
     Status::internal(format!("grpc: failed to unmarshal the received message: {e}"))
 }
@@ -287,7 +285,7 @@ mod tests {
         assert_eq!(watching.next().await.unwrap().err().unwrap().code(), Code::Unavailable);
     }
 
-    /// Any hub makes them: here one that watches a key three times.
+    /// Returns a burst and its individual responses, from a hub with three watchers on one key.
     fn a_burst(value: usize) -> (Burst, Vec<pb::WatchResponse>) {
         use api::pb::mvccpb::KeyValue;
         use store::watch::{Config, Effect, Hub, Input, StreamId};
@@ -337,7 +335,7 @@ mod tests {
             for turn in 1..=turns {
                 let parts = watching.next().await.unwrap().unwrap_or_else(|e| unreachable!("{e}"));
                 let rest = parts.append(&mut ours, gzip).unwrap();
-                assert_eq!(rest.len() > PIECE, value == PIECE && !gzip, "only long events go uncopied");
+                assert_eq!(rest.len() > PIECE, value == PIECE && !gzip, "only large uncompressed events are sent without copying");
                 ours.extend(rest);
                 assert_eq!(taken.load(Ordering::Relaxed), whole.len() * turn / turns);
             }

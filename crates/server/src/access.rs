@@ -1,8 +1,6 @@
-//! Who may call what: one table ([`need`]), and what its rows mean. A new kind of request does not compile without a row.
+//! Authorization checks that run before a request is proposed or a read is served.
 //!
-//! What is decided at apply, and how, is `store::auth`'s; here is what Go etcd asks before it proposes or reads
-//! (`v3_server.go`, `v3rpc`): with the newest state that the member knows, and for reads with the state they are answered
-//! from.
+//! `required_access` maps each request type to its requirement. The match is exhaustive, so a new request type does not compile without one. The checks mirror Go etcd's `v3_server.go` and `v3rpc`. They use the latest applied state, or for reads the state that is read. Checks at apply time are in `store::auth`.
 
 use crate::{Request, Response};
 use api::Error;
@@ -12,10 +10,10 @@ use std::sync::Arc;
 use store::Applied;
 use store::auth::{Auth, Claim, Wish};
 
-/// As whom a call is made.
+/// The identity on whose behalf a request is made.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Who {
-    /// The member itself, or another member for a client whom that one has checked: as root.
+    /// This member, or a peer that forwards a request it has already authorized. Has root permissions.
     Member,
     /// A client without credentials.
     #[default]
@@ -26,49 +24,48 @@ pub enum Who {
 /// A client with credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Client {
-    /// Whose they are, if they are good.
+    /// The authenticated user, or the reason the credentials are invalid.
     pub user: Result<User, Error>,
-    /// What other members are shown on the client's behalf.
+    /// The client's auth token, sent along when a request is forwarded to another member.
     pub token: Option<Arc<str>>,
 }
 
-/// Whose credentials they are.
+/// An authenticated user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     pub name: String,
-    /// Of users and roles when the token was signed; `None`: the credentials follow every change, as simple tokens and
-    /// certificates do.
+    /// The auth revision at which the JWT was signed. `None` for simple tokens and client certificates, which always use the current auth revision.
     pub revision: Option<u64>,
     /// The auth revision at which the user logged in with a password; `None` for a client certificate.
     pub login_revision: Option<u64>,
 }
 
-/// What a request needs before it is proposed or answered.
+/// The authorization that a request requires before it is proposed or served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Need {
-    /// Nothing: who calls has only a name and a password.
+    /// No check, because the caller is logging in and has only a name and a password.
     Nothing,
-    /// Credentials that are good, if there are any; the rest is decided when the entry is applied.
+    /// Credentials must be valid if present. Permissions are checked when the raft entry is applied.
     AtApply,
-    /// What the keys need, in the state that is read.
+    /// Read permission on the requested keys, checked against the state that serves the read.
     Keys,
-    /// Any user, in the state that is read.
+    /// Any authenticated user, checked against the state that serves the read.
     UserAtRead,
-    /// Any user.
+    /// Any authenticated user.
     User,
-    /// Any user, once there is space for it.
+    /// Any authenticated user, checked after the storage quota.
     UserAfterQuota,
     /// A user who may write the keys of the lease.
     LeaseWriter,
-    /// Any user; one who may read the keys of the lease if these are asked for.
+    /// Any authenticated user. Listing the lease's keys also requires read permission on them.
     LeaseReader,
     /// A user who may read the keys of all leases.
     AllLeasesReader,
-    /// The root role.
+    /// A user with the root role.
     Admin,
 }
 
-/// The table.
+/// Returns the authorization that `request` requires.
 pub fn need(request: &Request) -> Need {
     match request {
         Request::Authenticate(_) | Request::AssignToken(_) => Need::Nothing,
@@ -77,7 +74,7 @@ pub fn need(request: &Request) -> Need {
         Request::Txn(r) if store::validate::is_read_only(r) => Need::Keys,
         Request::Txn(_) => Need::AtApply,
         Request::LeaseGrant(_) => Need::UserAfterQuota,
-        // Its keys are looked at when it is applied.
+        // Permissions on the lease's keys are checked at apply time.
         Request::LeaseRevoke(_) => Need::User,
         Request::LeaseKeepAlive(_) => Need::LeaseWriter,
         Request::LeaseTimeToLive(_) => Need::LeaseReader,
@@ -97,7 +94,7 @@ pub fn need(request: &Request) -> Need {
         | Request::MemberRemove(_)
         | Request::MemberUpdate(_)
         | Request::MemberPromote(_) => Need::Admin,
-        // Root's, all but three, and that is decided when they are applied.
+        // All but three of these requests require the root role, which is checked at apply time.
         Request::AuthEnable(_)
         | Request::AuthDisable(_)
         | Request::AuthStatus(_)
@@ -118,7 +115,7 @@ pub fn need(request: &Request) -> Need {
 }
 
 impl Who {
-    /// What the caller claims to be; nobody while authentication is off.
+    /// Returns the user name and auth revision to authorize with. Both are empty while auth is disabled.
     ///
     /// # Errors
     /// The credentials are invalid, or their user was deleted or given a new password after logging in.
@@ -150,7 +147,7 @@ impl Who {
         Who::Client(Arc::new(Client { user, token: client.token.clone() }))
     }
 
-    /// What the client showed, for members that have to see it again.
+    /// Returns the client's auth token, for forwarding a request to another member.
     pub fn token(&self) -> Option<&str> {
         match self {
             Who::Client(client) => client.token.as_deref(),
@@ -158,7 +155,7 @@ impl Who {
         }
     }
 
-    /// The claim of any user.
+    /// Returns the caller's identity, or `UserEmpty` if auth is enabled and the caller is anonymous.
     pub(crate) fn some_user(&self, auth: &Auth) -> Result<Claim, Error> {
         let claim = self.claim(auth)?;
         match self {
@@ -168,15 +165,16 @@ impl Who {
     }
 }
 
-/// Verdicts that are kept; more than there are in a usual turn.
+/// Maximum number of cached lease permission checks. Larger than a typical batch of requests needs.
 const LOOKED_MAX: usize = 4096;
 
-/// What is known of users and leases as of one state. A lease may have a hundred thousand keys, each of which is looked at, and be
-/// renewed a thousand times a second: that would keep the core from everybody else.
+/// Cache of lease permission checks, valid for one applied index.
+///
+/// A check visits every key of the lease. Without the cache, a lease with 100,000 keys that is renewed 1,000 times per second would monopolize the core thread.
 #[derive(Debug, Default)]
 pub struct Looked {
     index: u64,
-    /// By user, revision of users, lease (0: all of them), and whether it is to be written.
+    /// Check results, keyed by user, auth revision, lease ID (0 for all leases) and whether write access is required.
     verdicts: BTreeMap<(String, u64, i64, bool), Result<(), Error>>,
 }
 
@@ -194,10 +192,10 @@ impl Looked {
     }
 }
 
-/// Whether a request may be taken, before anything else is looked at. What is decided later is let through.
+/// Runs the authorization checks that precede all other validation. Requests that are authorized at a later stage pass.
 ///
 /// # Errors
-/// Why not.
+/// The credentials are missing or invalid, or permission is denied.
 pub fn check_admission(who: &Who, request: &Request, applied: &Applied, looked: &mut Looked) -> Result<(), Error> {
     let auth = applied.auth();
     if !auth.is_enabled() {
@@ -211,7 +209,7 @@ pub fn check_admission(who: &Who, request: &Request, applied: &Applied, looked: 
         Need::LeaseReader => {
             let claim = who.some_user(auth)?;
             match request {
-                // None has number 0.
+                // No lease has ID 0, which the cache uses to mean all leases.
                 Request::LeaseTimeToLive(r) if r.keys && r.id != 0 => looked.check(applied, &claim, r.id, Wish::Read),
                 _ => Ok(()),
             }
@@ -225,32 +223,33 @@ pub fn check_admission(who: &Who, request: &Request, applied: &Applied, looked: 
     }
 }
 
-/// The second look at a lease grant, which the quota precedes.
+/// Checks that the caller is authenticated. For a lease grant, this runs after the quota check.
 ///
 /// # Errors
-/// Why not.
+/// The credentials are missing or invalid.
 pub fn check_user(who: &Who, applied: &Applied) -> Result<(), Error> {
     who.some_user(applied.auth()).map(drop)
 }
 
-/// Whether the lease may be renewed: where it is, there has to be a leader first.
+/// Checks that the caller may renew `lease`, which requires write permission on its keys.
 ///
 /// # Errors
-/// Why not.
+/// The credentials are missing or invalid, or permission is denied.
 pub fn check_renewal(who: &Who, lease: i64, applied: &Applied, looked: &mut Looked) -> Result<(), Error> {
     if !applied.auth().is_enabled() {
         return Ok(());
     }
     let claim = who.some_user(applied.auth())?;
-    // None has number 0.
+    // No lease has ID 0, which the cache uses to mean all leases.
     if lease == 0 { Ok(()) } else { looked.check(applied, &claim, lease, Wish::Write) }
 }
 
-/// Whether a read may be answered from this state. A claim of another revision than the state's is not served, be it of a
-/// later one: what would be read is behind what the client knows.
+/// Checks that the caller may run this read against `applied`.
+///
+/// The caller's auth revision must equal that of `applied`. A newer one is rejected too, because the read would return older state than the client has already seen.
 ///
 /// # Errors
-/// Why not.
+/// The credentials are missing, invalid or from another auth revision, or permission is denied.
 pub fn check_read(who: &Who, request: &Request, applied: &Applied) -> Result<(), Error> {
     let auth = applied.auth();
     if !auth.is_enabled() {
@@ -265,12 +264,12 @@ pub fn check_read(who: &Who, request: &Request, applied: &Applied) -> Result<(),
     check_revision(&who.claim(auth)?, auth)
 }
 
-/// Whether the leader's answer to a request that was passed on to it may be told: the leader was asked by this member, not
-/// by its client. `auth_revision` is of the users and roles with whom the request was let in. Here may be less known of the
-/// lease than the leader told, so that its keys are looked at again (Go lets those pass that it did not know of).
+/// Checks that the client may see the leader's response to a forwarded request. The leader authorized this member, not the client. `auth_revision` is the auth revision at which the request was admitted.
+///
+/// The lease keys in the response are checked again, because the leader may know of keys that this member has not applied yet. Go etcd returns such keys unchecked.
 ///
 /// # Errors
-/// A lease's keys would be told though users and roles have changed since, or though the client may not read them.
+/// The response lists lease keys, and either the auth revision has changed or the client may not read them.
 pub fn check_forwarded(
     who: &Who,
     request: &Request,
@@ -293,8 +292,10 @@ pub fn check_forwarded(
     }
 }
 
+/// Checks that the caller's auth revision, if it has one, is the current one.
+///
 /// # Errors
-/// Users and roles have changed since, or have not come to where the claim is.
+/// `AuthOldRevision` if it is older or newer.
 fn check_revision(claim: &Claim, auth: &Auth) -> Result<(), Error> {
     match claim.revision == 0 || claim.revision == auth.revision() {
         true => Ok(()),
@@ -302,10 +303,10 @@ fn check_revision(claim: &Claim, auth: &Auth) -> Result<(), Error> {
     }
 }
 
-/// Whether a watch may be created; an empty key is the first there is. Of the reasons against it only some are told.
+/// Checks that the caller may create this watch. An empty key means the smallest possible key.
 ///
 /// # Errors
-/// Why not.
+/// `InvalidAuthToken`, `AuthOldRevision` or `UserEmpty`. Any other failure is reported as `PermissionDenied`.
 pub fn check_watch(who: &Who, r: &pb::WatchCreateRequest, applied: &Applied) -> Result<(), Error> {
     if failpoint::mutant!("watchPermissionForgotten") {
         return Ok(());

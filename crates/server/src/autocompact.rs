@@ -1,17 +1,16 @@
 //! Automatic compaction (etcd `v3compactor`): decides when and at which revision the leader compacts.
 //!
-//! Periodic: the revision is sampled every `min(period, 1h) / 10`; nothing happens for the first `period`, then
-//! every `min(period, 1h)` the store is compacted to the revision sampled `period` ago; after a failure, or when that
-//! revision is compacted already, it is tried again at the next sample. Revision: every 5 minutes to
-//! `current - retention`, if that is positive and new. A follower samples on, so that a new leader has history.
+//! In periodic mode, the revision is sampled every `min(period, 1h) / 10`. After the first `period`, the store is compacted every `min(period, 1h)` to the revision sampled `period` ago. If that fails or the revision is already compacted, the next sample retries. Followers also sample, so that a new leader has a history.
+//!
+//! In revision mode, the store is compacted every 5 minutes to `current - retention`, if that is positive and has changed.
 
 use std::collections::VecDeque;
 
 const HOUR_MS: u64 = 3_600_000;
-/// How often revision mode looks (etcd `revInterval`).
+/// Interval between automatic compactions in revision mode (etcd `revInterval`).
 const REVISION_INTERVAL_MS: u64 = 5 * 60_000;
 
-/// What `--auto-compaction-mode` and `--auto-compaction-retention` say.
+/// The retention policy set by `--auto-compaction-mode` and `--auto-compaction-retention`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Policy {
     /// Keep this many milliseconds of history.
@@ -25,9 +24,9 @@ pub enum Policy {
 pub struct AutoCompactor {
     policy: Policy,
     next_ms: u64,
-    /// Periodic mode: start of the wait that must have passed before a compaction.
+    /// Time of the last successful compaction, or of startup. Periodic mode measures its wait from here.
     last_ms: u64,
-    /// … which is the whole period before the first one.
+    /// Whether a compaction has been attempted. The first attempt waits for the whole retention period.
     tried: bool,
     samples: VecDeque<i64>,
     done: i64,
@@ -43,7 +42,7 @@ impl AutoCompactor {
         compactor
     }
 
-    /// Called as time passes. Answers the revision to compact at; the outcome comes back by [`Self::compacted`].
+    /// Returns the revision to compact to, if a compaction is due. Call periodically, and report success with [`Self::compacted`].
     pub fn poll(&mut self, now_ms: u64, revision: i64, leader: bool) -> Option<i64> {
         if now_ms < self.next_ms {
             return None;
@@ -58,8 +57,7 @@ impl AutoCompactor {
         }
     }
 
-    /// As Go's loop: what was sampled before is judged, then the present is sampled, so that at least the whole period
-    /// is kept.
+    /// Polls in periodic mode. As in Go etcd, the target is chosen before the current revision is sampled, so that at least a whole period of history is kept.
     fn poll_periodic(&mut self, now_ms: u64, period_ms: u64, revision: i64, leader: bool) -> Option<i64> {
         let interval = (period_ms.min(HOUR_MS) / 10).max(1);
         self.next_ms = now_ms + interval;
@@ -75,7 +73,7 @@ impl AutoCompactor {
         Some(target)
     }
 
-    /// The compaction at `revision` succeeded, or was done already.
+    /// Records that the compaction to `revision` succeeded or had already been done.
     pub fn compacted(&mut self, revision: i64, now_ms: u64) {
         self.done = revision;
         self.last_ms = now_ms;

@@ -1,41 +1,39 @@
-//! Whether members hold the same data: what is compared, and who is told to be corrupt (semantics.md 10.11; etcd
-//! `corrupt.go`). Who asks whom, and when, is the driver's.
+//! Compares the KV hashes of members to identify corrupt ones (etcd `corrupt.go`). The driver schedules the checks and fetches the hashes.
 //!
-//! A member is blamed only for a hash of the same revision with the same compact revision: before both agree, two sound
-//! members may hash different records.
+//! Hashes are compared only if both the revision and the compact revision match. Otherwise two healthy members may hash different records.
 
 use std::collections::BTreeMap;
 use store::KvHash;
 
-/// What a peer answered to `HashKV`.
+/// A peer's response to `HashKV`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerHash {
     pub hash: u32,
     pub compact_revision: i64,
-    /// Its newest revision.
+    /// The peer's current revision.
     pub revision: i64,
 }
 
-/// What a comparison of compaction hashes came to.
+/// The result of comparing the members' hashes of one compaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// All peers have the same.
+    /// All peers have the same hash as this member.
     Same,
-    /// Some did not answer, or have not compacted as far: an older revision may be known to all.
+    /// Some peers did not respond or have a different compact revision. An older compaction may still be comparable.
     Unknown,
-    /// These members differ from the majority; 0 alone when there is no majority.
+    /// IDs of the members whose hash differs from the majority's, or just 0 if there is no majority.
     Corrupt(Vec<u64>),
 }
 
-/// Before a member serves again: the peers it differs from.
+/// Returns the peers that have a different hash at the same compact revision. Used by the corruption check at startup.
 pub fn differing(own: KvHash, peers: &BTreeMap<u64, PeerHash>) -> Vec<u64> {
     let differs = |peer: &PeerHash| peer.hash != own.hash && peer.compact_revision == own.compact_revision;
     peers.iter().filter(|(_, peer)| differs(peer)).map(|(id, _)| *id).collect()
 }
 
-/// A leader's look at all members: the first that can't be sound. `before` and `after`: the leader's own hash when the
-/// peers were asked, and after a linearizable read, when it had everything that they could have; `newest`: its revision
-/// then.
+/// Returns the first member that the leader's periodic check finds corrupt, and the reason.
+///
+/// `before` is the leader's hash when the peers were queried. `after` and `newest` are its hash and revision after a subsequent linearizable read, when no peer's response can be ahead of it.
 pub fn suspect(
     own: u64,
     before: KvHash,
@@ -60,7 +58,7 @@ pub fn suspect(
     })
 }
 
-/// The hashes of one compaction. `peers`: all others; `None` of one that gave no answer.
+/// Compares the members' hashes of one compaction. `peers` has an entry for every other member, which is `None` if that member did not respond.
 pub fn compare_compaction(own: u64, hash: KvHash, peers: &BTreeMap<u64, Option<PeerHash>>) -> Verdict {
     let answered = |peer: &Option<PeerHash>| peer.filter(|peer| peer.compact_revision == hash.compact_revision);
     let known: Vec<(u64, u32)> = peers.iter().filter_map(|(id, peer)| Some((*id, answered(peer)?.hash))).collect();
@@ -111,13 +109,13 @@ mod tests {
         };
         let after = own(7, 9, 3);
         assert_eq!(find(after, 9, sound), None);
-        assert_eq!(find(own(6, 9, 3), 9, sound), Some(OWN), "itself, at the same place");
-        assert_eq!(find(own(6, 10, 3), 10, sound), None, "it went on");
-        assert_eq!(find(after, 9, peer(7, 10, 3)), Some(3), "ahead of the leader");
-        assert_eq!(find(after, 9, peer(1, 9, 4)), Some(3), "compacted what the leader has not");
-        assert_eq!(find(own(5, 9, 4), 9, peer(1, 9, 4)), None, "compacted meanwhile");
-        assert_eq!(find(after, 9, peer(8, 9, 3)), Some(3), "another hash");
-        assert_eq!(find(after, 9, peer(8, 9, 2)), None, "compacted less");
+        assert_eq!(find(own(6, 9, 3), 9, sound), Some(OWN), "the leader's own hash changed at the same revision");
+        assert_eq!(find(own(6, 10, 3), 10, sound), None, "the leader's revision advanced");
+        assert_eq!(find(after, 9, peer(7, 10, 3)), Some(3), "the peer is ahead of the leader");
+        assert_eq!(find(after, 9, peer(1, 9, 4)), Some(3), "the peer compacted further than the leader");
+        assert_eq!(find(own(5, 9, 4), 9, peer(1, 9, 4)), None, "the leader compacted during the check");
+        assert_eq!(find(after, 9, peer(8, 9, 3)), Some(3), "the peer's hash differs");
+        assert_eq!(find(after, 9, peer(8, 9, 2)), None, "the peer has an older compact revision");
     }
 
     #[test]
@@ -132,9 +130,9 @@ mod tests {
         assert_eq!(verdict(&[(2, same), (3, None)]), Verdict::Unknown);
         assert_eq!(verdict(&[(2, same), (3, elsewhere)]), Verdict::Unknown);
         assert_eq!(verdict(&[(2, same), (3, other)]), Verdict::Corrupt(vec![3]));
-        assert_eq!(verdict(&[(2, other), (3, other)]), Verdict::Corrupt(vec![OWN]), "the leader itself");
+        assert_eq!(verdict(&[(2, other), (3, other)]), Verdict::Corrupt(vec![OWN]), "the leader is in the minority");
         assert_eq!(verdict(&[(2, third), (3, other)]), Verdict::Corrupt(vec![0]));
-        assert_eq!(verdict(&[(2, other), (3, None)]), Verdict::Corrupt(vec![0]), "one each, of three");
+        assert_eq!(verdict(&[(2, other), (3, None)]), Verdict::Corrupt(vec![0]), "neither hash has a majority");
         assert_eq!(verdict(&[(2, other)]), Verdict::Corrupt(vec![0]));
     }
 }

@@ -1,6 +1,6 @@
-//! What stops a member: a failed disk, corruption, a broken invariant. Never retried.
+//! Unrecoverable errors: disk failure, corruption or a violated invariant. They stop the member and are never retried.
 
-/// The member must stop; the text names cause and, where there is one, cure.
+/// An error that stops the member. The message gives the cause and, if there is one, the remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fatal(String);
 
@@ -32,6 +32,6 @@ impl From<wal::WalError> for Fatal {
 
 impl From<bolt::Error> for Fatal {
     fn from(e: bolt::Error) -> Fatal {
-        Fatal(format!("page store: {e}"))
+        Fatal(format!("backend: {e}"))
     }
 }

@@ -1,12 +1,11 @@
-//! Request ids: unique in the cluster without asking anyone (etcd `pkg/idutil`).
+//! Generates request IDs that are unique across the cluster without coordination (etcd `pkg/idutil`).
 //!
 //! ```text
 //! | 63..48 low 16 bits of the member id | 47..8 low 40 bits of the start time, ms | 7..0 counter |
 //! ```
-//! Each id adds one to the low 48 bits, so a restart, which takes a new time base, repeats none unless 2^8 ids a
-//! millisecond were drawn for the whole life of the member.
+//! Each ID increments the low 48 bits. A restart uses a new start time, so IDs repeat only if the previous process averaged more than 2^8 IDs per millisecond.
 
-/// Draws request and lease ids.
+/// Generates request and lease IDs.
 #[derive(Clone, Debug)]
 pub struct IdGenerator {
     prefix: u64,
@@ -17,13 +16,13 @@ const SUFFIX_BITS: u32 = 48;
 const SUFFIX_MASK: u64 = (1 << SUFFIX_BITS) - 1;
 
 impl IdGenerator {
-    /// `now_ms`: wall clock at start, milliseconds since the epoch.
+    /// Creates an ID generator. `now_ms` is the wall-clock time in milliseconds since the Unix epoch.
     pub fn new(member_id: u64, now_ms: u64) -> IdGenerator {
         let suffix = (now_ms & ((1 << 40) - 1)) << 8;
         IdGenerator { prefix: (member_id & 0xffff) << SUFFIX_BITS, suffix }
     }
 
-    /// The next id.
+    /// Returns the next unique ID.
     pub fn draw(&mut self) -> u64 {
         self.suffix = (self.suffix + 1) & SUFFIX_MASK;
         self.prefix | self.suffix

@@ -1,10 +1,10 @@
-//! Where a member's files stand, and the probes that name a directory at fault before anything is opened.
+//! The layout of the data directory, and write probes that report an unusable directory before any file is opened.
 //!
 //! ```text
 //! DATA/                       0700
-//! DATA/member/snap/db         page store
+//! DATA/member/snap/db         backend
 //! DATA/member/snap/*.snap     raft snapshots
-//! DATA/member/wal/*.wal       log, unless --wal-dir moves it
+//! DATA/member/wal/*.wal       WAL, unless --wal-dir is set
 //! ```
 
 use crate::Fatal;
@@ -12,7 +12,7 @@ use disk::{OpenOptions, SharedDisk};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The paths of one member.
+/// The paths of a member's data files and directories.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Layout {
     pub data: PathBuf,
@@ -30,10 +30,10 @@ impl Layout {
         Layout { data: data_dir.to_path_buf(), db: snap.join("db"), member, snap, wal }
     }
 
-    /// Makes the directories and proves that files can be written in them. Answers warnings.
+    /// Creates the directories and checks that they are writable. Returns warnings to log.
     ///
     /// # Errors
-    /// The directory that can't be used, with etcd's text.
+    /// A directory is unusable. The message names it, using Go etcd's text.
     pub fn prepare(&self, disk: &SharedDisk) -> Result<Vec<String>, Fatal> {
         let mut warnings = Vec::new();
         if disk.exists(&self.data.join("proxy")).map_err(|e| access("data", &self.data, &e))? {
@@ -64,7 +64,7 @@ fn access(which: &str, dir: &Path, e: &io::Error) -> Fatal {
     Fatal::new(format!("cannot access {which} directory: {}: {e}", dir.display()))
 }
 
-/// Creates the directory if need be and writes and removes a probe in it.
+/// Creates the directory if needed, and checks that it is writable by creating and removing a file.
 fn touch_dir(disk: &SharedDisk, dir: &Path) -> io::Result<()> {
     disk.create_dir_all(dir, 0o700)?;
     let probe = dir.join(".touch");

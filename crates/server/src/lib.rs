@@ -1,16 +1,15 @@
-//! One member as actors that exchange values. No tokio, no clock, no environment: requests, the time and the disk
-//! come in, replies and jobs come out.
+//! The deterministic core of an etcd member. It uses no async runtime, clock or environment: requests, the current time and the disk are inputs, and replies and jobs are outputs.
 //!
 //! ```text
-//! Call ─► Member ── LogTask ──────────► LogWriter ─► wal       Member owns raft, leases' clocks, who waits for what
-//!           │ ◄──── Logged ──────────────┘
-//!           ├── committed entries ────► Applier ─► store ─► Applied   (published, immutable)
-//!           └── Output: Reply · Read · Published · Checkpoint · Snapshot …
+//! Call ─► Member ── WalTask ──────────► WalWriter ─► wal       Member owns raft, lease timers, pending requests
+//!           │ ◄──── WalSynced ───────────┘
+//!           ├── committed entries ────► apply ─► store ─► Applied   (published, immutable)
+//!           └── Output: Reply · Read · Published · Flush · Snapshot …
 //! ```
 //!
-//! A member alone in its cluster runs Member, LogWriter and Applier inline on one thread: everything that queued up
-//! while the last sync ran shares the next one. Reads, checkpoints and watches are jobs for other threads, on an
-//! immutable [`store::Applied`].
+//! The caller that supplies the inputs and carries out the outputs is the *driver*: the production runtime or the simulator.
+//!
+//! In a single-member cluster, `Member`, `WalWriter` and apply run on one thread, and all requests that arrive during one WAL sync share the next one. Reads, backend flushes and watches run on other threads, against an immutable [`store::Applied`].
 
 pub mod access;
 mod autocompact;

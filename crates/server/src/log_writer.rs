@@ -1,87 +1,85 @@
-//! The log's writer: takes what the consensus core wants stored, makes it durable, hands the promises back.
+//! Persists raft entries and hard state in the WAL, then releases the raft messages that had to wait for them.
 //!
 //! ```text
-//! Member ── LogTask, in order ──► LogWriter ── take, take, take, sync ──► Logged ──► Member
+//! Member ── WalTask, in order ──► WalWriter ── execute, execute, sync ──► WalSynced ──► Member
 //! ```
 //!
-//! Invariant: a response leaves only after everything buffered before it is synced. All appends that queue up
-//! between two syncs share one `fdatasync` (group commit). A failed write or sync is fatal: the log poisons itself.
+//! Invariant: a response is released only after everything buffered before it is synced. All appends queued between two syncs share one `fdatasync` (group commit). A failed write or sync is fatal and poisons the WAL.
 
 use crate::Fatal;
 use api::raft::{Entry, HardState, Message, Snapshot, SnapshotMetadata};
 use wal::snap::Snapshotter;
 use wal::{Wal, WalError, WalSnapshot};
 
-/// The part of a segment that is kept for what makes room while there is no next one: deletions, revocations, compactions …
+/// If the next WAL segment cannot be allocated, the last 1/N of the current one is reserved for requests that free space, such as deletes, lease revocations and compactions.
 const RESERVE: u64 = 4;
-/// … and of that for what a member can't refuse: its votes, and what it proposes itself.
+/// On a full disk, the last 1/N of a WAL segment is reserved for writes that the member cannot reject: its votes and internal proposals.
 const LAST_RESERVE: u64 = 8;
 
-/// While so many bytes are free the disk need not be looked at after each sync.
+/// Free disk space, in bytes, below which the free space is queried again after every WAL sync.
 const PLENTY: u64 = 4 << 30;
 
-/// Work for the log's writer.
+/// A task for the WAL writer.
 #[derive(Debug)]
 pub enum LogTask {
-    /// A `MsgStorageAppend`: a leader's snapshot, entries, hard state (term ≠ 0) and the responses that wait for them.
+    /// Persists a `MsgStorageAppend`: the leader's raft snapshot if any, entries, and the hard state if its term is not 0. The attached responses are released after the sync.
     Append(Message),
-    /// Makes everything durable, the commit index too: before a `.snap` that rests on it.
+    /// Syncs the WAL, including the commit index. Required before writing a `.snap` file at that index.
     SyncAll,
-    /// The `.snap` file is durable: records it and lets older segments go.
+    /// Records a durable `.snap` file in the WAL and releases the older segments.
     Snapshot(WalSnapshot),
-    /// Deletes released segments and prepares the next one, off the hot path.
+    /// Deletes released WAL segments and preallocates the next one, off the hot path.
     KeepHouse,
-    /// Looks whether the disk has room again.
+    /// Checks whether the disk has free space again.
     LookForRoom,
 }
 
-/// What became of the tasks before a sync.
+/// The combined result of the WAL tasks that one sync covered.
 #[derive(Debug, Default)]
 pub struct Logged {
-    /// Responses that rest on what is durable now: to peers, and to this node.
+    /// Raft responses, to peers and to this node, that may be delivered now that the data is durable.
     pub promises: Vec<Message>,
-    /// Everything was durable at some moment after a [`LogTask::SyncAll`] was taken.
+    /// Whether a `WalTask::SyncAll` completed, making all earlier writes durable.
     pub all_synced: bool,
-    /// Index of the newest snapshot of this member's own that was recorded.
+    /// Index of the newest local raft snapshot that was recorded in the WAL.
     pub recorded: Option<u64>,
-    /// A leader's snapshot is durable in the log: its database is to be installed before the promises count.
+    /// A raft snapshot from the leader that is now durable in the WAL. Its database must be installed before the local raft node processes `msgs_after_append`.
     pub received: Option<SnapshotMetadata>,
-    /// Whether the log takes more. False on a full disk when the present segment is nearly full, too: an append that
-    /// needs the next one would be fatal.
+    /// Whether the WAL has space for more data. False if the disk is full and the current segment is nearly full, because an append that needs a new segment would be fatal.
     pub room: bool,
-    /// Whether the next segment is there, or was when it was last tried for.
+    /// Whether the last attempt to preallocate the next WAL segment succeeded.
     pub next: bool,
-    /// Bytes of entries that it takes for certain.
+    /// Number of entry bytes that are guaranteed to fit in the WAL.
     pub left: u64,
-    /// Bytes of the entries that were appended, as [`cost`] has them.
+    /// Size of the appended entries in bytes, as estimated by `max_encoded_size`.
     pub appended: u64,
 }
 
-/// Bytes that entries take in the log, at most.
+/// Returns an upper bound on the bytes that `entries` occupy in the WAL.
 pub fn cost(entries: &[Entry]) -> u64 {
     entries.iter().map(|entry| (entry.data.len() + wal::RECORD_BYTES) as u64).sum()
 }
 
-/// Owns the open log.
+/// Owns the open WAL and executes `WalTask`s on it.
 pub struct LogWriter {
     wal: Wal,
     hard_state: HardState,
     unsynced: bool,
-    /// Segments that are kept (0 = all).
+    /// Maximum number of WAL segments to retain; 0 is unlimited.
     max_wals: usize,
     snapshotter: Snapshotter,
-    /// Index of the newest snapshot that was recorded since the log was opened.
+    /// Index of the newest raft snapshot recorded since the WAL was opened.
     newest_snapshot: u64,
-    /// Bytes that were free when the disk was last looked at, and those appended since.
+    /// Free disk space at the last query, in bytes.
     available: u64,
     unseen: u64,
-    /// The next segment could not be prepared.
+    /// Whether preallocating the next WAL segment failed.
     lacks_next: bool,
     done: Logged,
 }
 
 impl LogWriter {
-    /// `hard_state`: what the log holds.
+    /// Creates a WAL writer. `hard_state` is the last hard state stored in `wal`.
     pub fn new(wal: Wal, hard_state: HardState, max_wals: usize, snapshotter: Snapshotter) -> LogWriter {
         LogWriter {
             wal,
@@ -97,13 +95,13 @@ impl LogWriter {
         }
     }
 
-    /// Does a task, but for the sync that what it appends needs.
+    /// Executes a task. Appended data is not durable until `sync` is called.
     ///
     /// # Errors
     /// The disk failed.
     ///
     /// # Panics
-    /// If a snapshot is to be recorded that the commit index has not reached: readers would ignore the record.
+    /// If the task records a raft snapshot beyond the commit index, because WAL readers would ignore that record.
     pub fn take(&mut self, task: LogTask) -> Result<(), Fatal> {
         match task {
             LogTask::Append(message) => self.append(message),
@@ -128,8 +126,9 @@ impl LogWriter {
         Ok(())
     }
 
-    /// A leader's snapshot takes the log's place. As Go: file, then record, then the hard state that commits it: a record
-    /// above the last commit index is ignored, so that a crash in between leaves the log as it was.
+    /// Persists a raft snapshot received from the leader.
+    ///
+    /// As in Go etcd, the order is the `.snap` file, the WAL record, then the hard state that commits it. Readers ignore a record beyond the commit index, so a crash in between has no effect.
     fn receive(&mut self, snapshot: Snapshot) -> Result<(), Fatal> {
         failpoint::point!("raftBeforeSaveSnap");
         self.snapshotter.save(&snapshot)?;
@@ -143,14 +142,14 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Buffers entries and a hard state (empty = unchanged).
+    /// Buffers entries and a hard state in the WAL. An empty hard state means unchanged.
     fn store(&mut self, state: HardState, entries: &[Entry]) -> Result<(), Fatal> {
         let changed = !state.is_empty() && state != self.hard_state;
         if !changed && entries.is_empty() {
             return Ok(());
         }
         self.wal.append(if changed { &state } else { &HardState { term: 0, vote: 0, commit: 0 } }, entries)?;
-        // A commit index alone need not be durable: it is rebuilt from the quorum (etcd's MustSync).
+        // A change of only the commit index needs no sync, because it can be recovered from the quorum (raft's `MustSync`).
         self.unsynced |=
             !entries.is_empty() || changed && (state.term, state.vote) != (self.hard_state.term, self.hard_state.vote);
         if changed {
@@ -159,7 +158,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Makes what is buffered durable, if it has to be, and tells what rests on it.
+    /// Syncs the WAL if required, and returns the result of all tasks since the previous call.
     ///
     /// # Errors
     /// The disk failed.
@@ -169,7 +168,7 @@ impl LogWriter {
             self.unsynced = false;
             failpoint::point!("raftAfterSave");
         }
-        // The hard state that makes the record count is durable, too.
+        // Older segments can be released now that the hard state that commits the snapshot record is durable.
         if let Some(received) = &self.done.received {
             self.wal.release_to(received.index)?;
             failpoint::point!("raftAfterWALRelease");
@@ -189,8 +188,7 @@ impl LogWriter {
         Ok(())
     }
 
-    /// A leader's snapshot may have overtaken this one, which was being written then: behind it an older record would tell
-    /// readers to begin where the entries are no longer whole.
+    /// Records a local raft snapshot in the WAL, unless a newer one from the leader arrived while it was being written. Recording the older one last would make replay start before a gap in the entries.
     fn snapshot(&mut self, snapshot: &WalSnapshot) -> Result<(), Fatal> {
         if snapshot.index < self.newest_snapshot && !failpoint::mutant!("olderSnapshotRecorded") {
             return Ok(());
@@ -206,7 +204,7 @@ impl LogWriter {
 
     fn keep_house(&mut self) -> Result<(), Fatal> {
         self.wal.purge(self.max_wals)?;
-        // Without room for it the log goes on while the present segment lasts. Segments that are kept for people go first.
+        // If preallocation fails, delete the segments that only `--max-wals` retains and retry. If it still fails, the WAL keeps working until the current segment is full.
         let full = self.max_wals > 0 && self.prepare_next().is_err();
         if full {
             self.wal.purge(1)?;
@@ -223,8 +221,9 @@ impl LogWriter {
         prepared
     }
 
-    /// The next segment is tried for when the present one is half full: should there be no room, enough is left for the
-    /// checkpoint that lets older segments go.
+    /// Returns whether the WAL has space for more data.
+    ///
+    /// The next segment is preallocated once the current one is half full. If that fails, enough remains to last until a backend flush releases older segments.
     fn has_room(&mut self) -> bool {
         let Some((left, of)) = self.wal.room() else { return true };
         let nearly_full = left < of / RESERVE;
@@ -233,18 +232,18 @@ impl LogWriter {
         prepared || !nearly_full
     }
 
-    /// Looks at the disk as often as that may matter.
+    /// Returns how many entry bytes are guaranteed to fit in the WAL. Queries the file system only when space may be low.
     fn left(&mut self) -> u64 {
         self.unseen += self.done.appended;
         if self.available.saturating_sub(self.unseen) < PLENTY {
             (self.available, self.unseen) = (self.wal.available(), 0);
         }
-        // The next segment was tried for, and there are more reasons than a want of bytes.
+        // Ignore the reported free space if preallocation failed, because it can fail even when bytes are free.
         let available = if self.done.room { self.available } else { 0 };
         self.wal.takes(available).saturating_sub(self.wal.segment_bytes() / LAST_RESERVE)
     }
 
-    /// Syncs and removes the prepared segment.
+    /// Syncs and closes the WAL, and removes the preallocated segment.
     ///
     /// # Errors
     /// The disk failed.

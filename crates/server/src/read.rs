@@ -1,14 +1,13 @@
-//! Reads on an immutable [`Applied`]: what reader threads run.
+//! Executes read requests against an immutable [`Applied`] state, usually on reader threads.
 
 use crate::{Request, Response};
 use api::pb::etcdserverpb as pb;
 use store::{Applied, Error, Pace, Patience, Ranged};
 
-/// Runs a read at the pace of others, and for as long as somebody waits. `Error::Fatal` means that the page store failed: the member
-/// must stop.
+/// Executes a read. `keep_going` is called periodically, so that the caller can throttle or cancel it.
 ///
 /// # Errors
-/// `Refused` is the client's answer.
+/// `Error::Fatal` means that the backend failed and the member must stop. Other errors are returned to the client.
 pub fn run(applied: &Applied, request: Request, patience: Patience<'_>) -> Result<Response, Error> {
     let pace: Pace<'_> = &|bytes| _ = patience(bytes);
     match request {
@@ -23,14 +22,14 @@ pub fn run(applied: &Applied, request: Request, patience: Patience<'_>) -> Resul
             header: Some(membership_header(applied)),
             members: applied.members(),
         })),
-        other => Err(Error::Fatal(format!("not a read: {other:?}"))),
+        other => Err(Error::Fatal(format!("not a read request: {other:?}"))),
     }
 }
 
-/// As [`run`], but a large range comes encoded: for a list of everything that takes tens of milliseconds.
+/// Executes a read like [`run`], but returns a large range already encoded. Encoding a full list takes tens of milliseconds, which is too long for a network thread.
 ///
 /// # Errors
-/// As [`run`].
+/// See [`run`].
 pub fn run_for_the_wire(applied: &Applied, request: Request, patience: Patience<'_>) -> Result<Response, Error> {
     let Request::Range(r) = request else { return run(applied, request, patience) };
     Ok(match applied.range_for_the_wire(&r, patience)? {
@@ -39,8 +38,7 @@ pub fn run_for_the_wire(applied: &Applied, request: Request, patience: Patience<
     })
 }
 
-/// Runs a read that takes microseconds and no waiting for the device; `None`: this one belongs to a reader. For threads that have
-/// other work waiting.
+/// Executes a read only if it takes microseconds and needs no disk I/O, for threads that must not block. Returns `None` if it must run on a reader thread.
 pub fn quick(applied: &Applied, request: &Request) -> Option<Result<Response, Error>> {
     match request {
         Request::Range(r) => applied.quick_range(r).map(|result| result.map(Response::Range)),
@@ -59,7 +57,7 @@ fn hash_kv(applied: &Applied, revision: i64, pace: Pace<'_>) -> Result<Response,
     }))
 }
 
-/// Membership answers carry no revision (reference/semantics.md 1.5).
+/// Returns the header for membership responses, which have no revision, as in Go etcd.
 fn membership_header(applied: &Applied) -> pb::ResponseHeader {
     pb::ResponseHeader { revision: 0, ..applied.header() }
 }

@@ -1,9 +1,9 @@
-//! Requests and responses as values: what a transport hands to a member and gets back.
+//! The request and response types that a transport exchanges with a member.
 
 use api::pb::etcdserverpb as pb;
 use store::EncodedRange;
 
-/// One unary call.
+/// A unary RPC request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Request {
     Range(pb::RangeRequest),
@@ -29,10 +29,9 @@ pub enum Request {
     MemberUpdate(pb::MemberUpdateRequest),
     MemberPromote(pb::MemberPromoteRequest),
     MemberList(pb::MemberListRequest),
-    /// The database's image, as a stream.
+    /// Requests a stream of the database snapshot.
     Snapshot(pb::SnapshotRequest),
-    /// A name and a password. The member never sees it: passwords are checked elsewhere, and then it is asked to
-    /// [`Request::AssignToken`].
+    /// A login with a name and a password. It never reaches the member core: the driver verifies the password and then submits [`Request::AssignToken`].
     Authenticate(pb::AuthenticateRequest),
     AssignToken(pb::InternalAuthenticateRequest),
     AuthEnable(pb::AuthEnableRequest),
@@ -53,11 +52,11 @@ pub enum Request {
     RoleRevokePermission(pb::AuthRoleRevokePermissionRequest),
 }
 
-/// The answer to a [`Request`] of the same name, header filled.
+/// The response to the [`Request`] variant of the same name, with its header filled in.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Response {
     Range(pb::RangeResponse),
-    /// A `Range` too large to be encoded where others wait: see [`crate::read::run_for_the_wire`].
+    /// A large `Range` response that was encoded in advance, so that it does not block a network thread. See [`crate::read::run_encoded`].
     LargeRange(EncodedRange),
     Put(pb::PutResponse),
     DeleteRange(pb::DeleteRangeResponse),
@@ -81,7 +80,7 @@ pub enum Response {
     MemberPromote(pb::MemberPromoteResponse),
     MemberList(pb::MemberListResponse),
     Authenticate(pb::AuthenticateResponse),
-    /// The token is a simple one; another has to rest on `auth_revision`.
+    /// A successful login. `response` holds a simple token; a JWT that replaces it must be signed with `auth_revision`.
     TokenAssigned {
         response: pb::AuthenticateResponse,
         auth_revision: u64,

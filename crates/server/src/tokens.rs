@@ -1,18 +1,17 @@
-//! Simple tokens: text that stands for a user for as long as it is used (etcd `auth/simple_token.go`). Every member has
-//! the same, since they come from the log; none survives its process.
+//! Simple auth tokens: random strings that identify a user and expire when unused (etcd `auth/simple_token.go`). They are assigned through raft, so all members know them, and are kept only in memory.
 //!
 //! ```text
 //! abcdefghijklmnop.1234
-//! └─ drawn         └─ the entry before the one that assigned it: who has applied less does not know the token yet
+//! └─ random        └─ raft index before the assigning entry; a member that is behind does not know the token yet
 //! ```
 
 use crate::access::User;
 use std::collections::BTreeMap;
 
-/// Expired tokens are looked for this often (etcd `simpleTokenTTLResolution`).
+/// Minimum interval between scans for expired tokens (etcd `simpleTokenTTLResolution`).
 const SWEEP_MS: u64 = 1000;
 
-/// What happened to tokens, in the log's order.
+/// A change to the set of valid simple tokens. Changes must be applied in raft log order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenChange {
     Assigned { user: String, token: String, auth_revision: u64 },
@@ -20,7 +19,7 @@ pub enum TokenChange {
     AllDropped,
 }
 
-/// The tokens that are good.
+/// The set of valid simple auth tokens.
 #[derive(Debug)]
 pub struct Tokens {
     ttl_ms: u64,
@@ -36,12 +35,12 @@ struct Token {
 }
 
 impl Tokens {
-    /// Tokens live for `ttl_ms` after their last use.
+    /// Creates an empty set whose tokens expire `ttl_ms` after their last use.
     pub fn new(ttl_ms: u64) -> Tokens {
         Tokens { ttl_ms, next_sweep_ms: 0, known: BTreeMap::new() }
     }
 
-    /// Follows the log.
+    /// Applies a token change from the raft log.
     pub fn change(&mut self, change: TokenChange, now_ms: u64) {
         match change {
             TokenChange::Assigned { user, token, auth_revision } => {
@@ -53,7 +52,7 @@ impl Tokens {
         }
     }
 
-    /// Whose token it is, if it is good; then it lives on.
+    /// Returns the user of a valid token, and resets the token's TTL.
     pub fn user(&mut self, token: &str, now_ms: u64) -> Option<User> {
         let known = self.known.get_mut(token).filter(|known| known.deadline_ms >= now_ms)?;
         known.deadline_ms = now_ms + self.ttl_ms;
@@ -68,7 +67,7 @@ impl Tokens {
     }
 }
 
-/// The index that has to be applied before a token can be judged; `None`: this is no simple token.
+/// Returns the raft index that must be applied before `token` can be validated, or `None` if it is not a simple token.
 pub fn index(token: &str) -> Option<u64> {
     let (_, index) = token.split_once('.')?;
     let digits = !index.is_empty() && index.bytes().all(|b| b.is_ascii_digit());
@@ -95,7 +94,7 @@ mod tests {
         assert_eq!(tokens.user("a.1", 190), user("alice"));
         assert_eq!(tokens.user("a.1", 291), None);
         tokens.change(assigned("bob", "b.2"), 2000);
-        assert_eq!(tokens.known.len(), 1, "what expired is forgotten");
+        assert_eq!(tokens.known.len(), 1, "expired tokens should be removed");
     }
 
     #[test]

@@ -9,12 +9,12 @@ use store::watch::{Effect, Hub, Input, StreamId};
 #[derive(Debug, Default)]
 pub struct WatchAccess {
     principals: BTreeMap<StreamId, Who>,
-    /// The auth revision of the last review; `None` if authentication was disabled. Enabling it keeps the revision.
+    /// The auth revision at which watchers were last authorized; `None` if auth was disabled. Enabling auth does not change the revision.
     reviewed: Option<u64>,
 }
 
 impl WatchAccess {
-    /// Records that `who` was permitted to create a watcher on `stream`, in the state that was last reviewed.
+    /// Records that `principal` was authorized to create a watcher on `stream`, in the auth state last passed to `review`.
     pub fn permitted(&mut self, stream: StreamId, who: &Who) {
         self.principals.insert(stream, who.long_lived());
     }

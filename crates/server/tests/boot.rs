@@ -1,4 +1,4 @@
-//! Directories that a crash or an operator left: how a member comes up on them.
+//! Tests of member startup on data directories left by a crash or modified by an operator.
 
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, MessageType};
@@ -74,7 +74,7 @@ fn founders(ids: &[u64]) -> Beginning {
     Beginning { cluster_id: 7, id: 1, founders: ids.iter().map(founder).collect() }
 }
 
-/// Entries that member 2 sends, as the leader of term 2, behind those of so many founders.
+/// Builds a `MsgApp` from member 2, the leader of term 2, with entries that follow the `count` bootstrap entries.
 fn behind_founders(count: u64, entries: Vec<Entry>) -> Message {
     Message {
         kind: MessageType::MsgApp,
@@ -113,7 +113,7 @@ fn a_founder_goes_on_alone_in_its_own_name_and_after_any_crash() {
     }
 }
 
-/// What a leader had sent may have been acknowledged, though this log does not know that it was committed.
+/// Entries from the leader may have been acknowledged to clients, even if the local WAL does not mark them committed.
 #[test]
 fn entries_that_are_not_known_to_be_committed_are_kept() {
     let disk = disk();
@@ -129,10 +129,10 @@ fn entries_that_are_not_known_to_be_committed_are_kept() {
     let (member, _log) = boot(&disk, founders(&[1, 2]), true);
     let members: Vec<u64> = member.applied().members().iter().map(|m| m.id).collect();
     assert_eq!((member.leader(), members), (1, vec![1]));
-    assert!(member.applied().is_removed(9), "it was one, before all others were removed");
+    assert!(member.applied().is_removed(9), "member 9 should have been added and then removed");
 }
 
-/// A sector inside the first value of sevens never reached the disk.
+/// Simulates a torn write by zeroing one WAL sector inside the first test value (a run of 0x07 bytes).
 fn lose_a_sector(disk: &SimDisk) {
     let path = Path::new("/data/member/wal/0000000000000000-0000000000000000.wal");
     let bytes = disk.shared().read(path, u64::MAX).unwrap();
@@ -142,13 +142,13 @@ fn lose_a_sector(disk: &SimDisk) {
     file.sync_all().unwrap();
 }
 
-/// Raft of etcd 3.5 commits an only voter's entries before they are synced: entries and their commit index stand in one write.
+/// In etcd 3.5, a sole voter commits entries before syncing them, so entries and their commit index share one write.
 #[test]
 fn a_torn_write_of_an_only_member_of_3_5_is_cut_off() {
     let (member, _log) = try_boot(&torn_with_its_commit_index("3.5.0"), Beginning::default(), false).unwrap();
     assert_eq!((member.leader(), member.applied().revision()), (1, 1));
     let damage = try_boot(&torn_with_its_commit_index("3.6.0"), Beginning::default(), false).err().unwrap();
-    assert!(damage.to_string().contains("no torn write"), "{damage}");
+    assert!(damage.to_string().contains("not a torn write"), "{damage}");
 }
 
 fn torn_with_its_commit_index(cluster_version: &'static str) -> SimDisk {
@@ -173,8 +173,7 @@ fn torn_with_its_commit_index(cluster_version: &'static str) -> SimDisk {
     disk
 }
 
-/// Simulation seed 844: a learner was sent entries that its leader, the only voter, had committed long before; they stood in one
-/// write with their commit index, and the crash tore it in the middle.
+/// Regression test for simulation seed 844. A learner received entries that the sole voter had already committed. They shared one write with their commit index, and a crash tore the middle of that write.
 #[test]
 fn a_learners_torn_write_is_cut_off_though_its_end_commits_it() {
     let disk = disk();
@@ -205,7 +204,7 @@ fn a_learners_torn_write_is_cut_off_though_its_end_commits_it() {
             }
         }
     };
-    // The page store knows who votes; what follows is in the log alone.
+    // Flush the membership to the backend. The later puts are only in the WAL.
     append(0, vec![change(1, ConfChangeKind::AddNode, 1), change(2, ConfChangeKind::AddLearnerNode, 5)], 100);
     append(2, Vec::new(), 6000);
     append(2, vec![put(3), put(4)], 6100);
@@ -216,8 +215,7 @@ fn a_learners_torn_write_is_cut_off_though_its_end_commits_it() {
     assert_eq!((member.identity(), member.applied().revision()), ((5, 7), 1));
 }
 
-/// The page store is a checkpoint that may be ahead of the newest `.snap`: what lies between is handed out again,
-/// some four thousand of these entries a turn. A start that left some of it for later lost it to the log's release, and the member ended.
+/// The backend can be ahead of the newest `.snap` file, and raft redelivers the entries in between over several steps. Startup must replay all of them, or raft log compaction drops the rest and the member crashes.
 #[test]
 fn a_start_with_a_long_log_replays_it_whatever_ticks_meanwhile() {
     let disk = disk();
@@ -236,7 +234,7 @@ fn a_start_with_a_long_log_replays_it_whatever_ticks_meanwhile() {
         (0..100).for_each(|n| member.call(now_ms, round * 100 + n, Request::Put(put.clone())));
         member.turn_with(&mut log).unwrap();
         member.take_outputs(&mut outputs);
-        // No `.snap` comes of it, so that more is to be replayed than one turn takes.
+        // These flushes write no `.snap` file, so the replay needs more than one step.
         for output in outputs.drain(..) {
             if let Output::Checkpoint(job) = output {
                 member.checkpointed(now_ms, job.run(&|_| ()).unwrap()).unwrap();
@@ -253,8 +251,7 @@ fn a_start_with_a_long_log_replays_it_whatever_ticks_meanwhile() {
     assert_eq!((member.leader(), member.applied().revision()), (1, revision));
 }
 
-/// Go etcd 3.5.1 to 3.5.19 kept no promotions in bucket `members` (etcd #19557), and older ones than 3.5.26 may hold members that
-/// were removed (#20967). Whoever believed that would elect itself, alone.
+/// Go etcd 3.5.1 to 3.5.19 did not persist promotions in the `members` bucket (etcd #19557), and before 3.5.26 the bucket could contain removed members (etcd #20967). A member that trusted it would elect itself without a quorum.
 #[test]
 fn who_votes_is_what_the_log_says_whatever_the_page_store_does() {
     let disk = disk();
@@ -274,13 +271,13 @@ fn who_votes_is_what_the_log_says_whatever_the_page_store_does() {
         let conf = applied.conf_state();
         assert_eq!((conf.voters.as_slice(), conf.learners.as_slice(), member.leader()), (&[1, 2, 3][..], &[][..], 0));
         assert!(applied.is_removed(9));
-        // It is mended for good.
+        // The repair must survive a restart.
         member.stop(log, &mut Vec::new()).unwrap();
         (member, log) = boot(&disk, Beginning::default(), false);
     }
 }
 
-/// A kill may keep entries and lose the commit index behind them.
+/// A crash can preserve entries but lose the commit index written after them.
 #[test]
 fn a_change_of_membership_behind_another_vouches_for_it() {
     let disk = disk();

@@ -1,4 +1,4 @@
-//! What operators may choose (`server::member::Choices`), each seen by what it changes.
+//! Tests the effect of each setting in `server::member::Tuning`.
 
 use api::pb::etcdserverpb as pb;
 use disk::{SharedDisk, SimDisk, SimOptions};
@@ -9,9 +9,9 @@ use server::{LogWriter, Member, Output, Request, Response};
 use store::lessor::CHECKPOINT_MS;
 
 const TICK_MS: u64 = 100;
-/// More than are applied in one turn and than may wait for it, and fewer than may where revocations have priority.
+/// Number of entries that, after one apply step, leaves a backlog above the normal admission limit but below the limit for prioritized lease revocations.
 const BACKLOG: usize = 9000;
-/// … each of these: raft hands out some two megabytes at a time.
+/// Value size of each backlog entry. Raft delivers about 2 MB of committed entries at a time.
 const BACKLOG_BYTES: usize = 700;
 const LEASE: i64 = 77;
 
@@ -127,7 +127,7 @@ impl World {
         Some(self.answered.remove(at).1)
     }
 
-    /// Commits more than one turn applies, and stops right behind that turn.
+    /// Builds an apply backlog by committing many entries and running only one step.
     fn fall_behind(&mut self) {
         for _ in 0..BACKLOG {
             self.member.call(self.now_ms, "put", put(BACKLOG_BYTES));
@@ -152,7 +152,7 @@ impl World {
     }
 }
 
-/// As Go's (semantics 10.9): whoever is told looks at the alarms next, and they have to say so.
+/// As in Go etcd, a client that gets a no-space error and then lists the alarms must see NOSPACE.
 #[test]
 fn who_is_told_that_there_is_no_space_finds_the_alarm_raised() {
     const QUOTA: i64 = 200_000;
@@ -178,10 +178,10 @@ fn who_is_told_that_there_is_no_space_finds_the_alarm_raised() {
             None => panic!("{:?}", world.answered),
         }
     }
-    panic!("there is always room");
+    panic!("the quota was never exceeded");
 }
 
-/// A world with a lease, which is as far behind as that puts are refused.
+/// Returns a member with one lease and an apply backlog large enough that puts are rejected.
 fn overloaded(choices: Choices) -> World {
     let mut world = World::new(choices);
     world.ask("grant", Request::LeaseGrant(pb::LeaseGrantRequest { id: LEASE, ttl: 1000 }));
@@ -189,7 +189,7 @@ fn overloaded(choices: Choices) -> World {
     world.fall_behind();
     world.member.call(world.now_ms, "late put", put(1));
     world.take();
-    assert_eq!(world.answer("late put"), Some(Err(api::Error::RequestTooManyRequests)), "it is behind");
+    assert_eq!(world.answer("late put"), Some(Err(api::Error::RequestTooManyRequests)), "the apply backlog should reject puts");
     world
 }
 
@@ -201,7 +201,7 @@ fn revocations_have_priority_where_the_gate_says_so() {
         world.take();
         let refused = world.answer("revoke");
         match priority_request {
-            true => assert_eq!(refused, None, "it goes its way"),
+            true => assert_eq!(refused, None, "the revocation should be admitted"),
             false => assert_eq!(refused, Some(Err(api::Error::RequestTooManyRequests))),
         }
     }
@@ -214,10 +214,10 @@ fn keepalives_of_leases_that_are_known_do_not_wait_where_the_gate_says_so() {
         for (ticket, id) in [("known", LEASE), ("unknown", LEASE + 1)] {
             world.member.call(world.now_ms, ticket, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }));
         }
-        // One turn: what the entry behind which the question came has done is not applied yet.
+        // Run only one step, so that the keepalives' read index is not applied yet.
         world.member.turn().unwrap();
         world.take();
-        assert_eq!(world.answer("unknown"), None, "it may be about to be granted");
+        assert_eq!(world.answer("unknown"), None, "an unknown lease must wait, because its grant may be unapplied");
         assert_eq!(world.answer("known").is_some(), fast_lease_keep_alive);
         world.settle();
         while world.member.next_tick_ms() <= world.now_ms {
@@ -258,7 +258,7 @@ fn an_idle_member_flushes_at_once_within_its_allowance() {
             world.pass();
             world.finish_jobs();
         }
-        // Time does not advance from here, so only the allowance and one expired interval can start checkpoints.
+        // Time does not advance from here, so only the idle allowance and one expired interval can start flushes.
         let flushed = (0..20).map(|_| {
             world.ask("put", put(1));
             let flushed = world.jobs.iter().any(CheckpointJob::is_commit);
@@ -288,7 +288,7 @@ fn snapshot_count_alone_triggers_snapshots() {
     assert_eq!(indexes, [11, 22, 33]);
 }
 
-/// etcd looks every 30 s.
+/// As in Go etcd, old files are purged every 30 s.
 #[test]
 fn as_many_snapshots_and_segments_stay_as_were_asked_for() {
     let disk = disk();
@@ -320,7 +320,7 @@ fn as_many_snapshots_and_segments_stay_as_were_asked_for() {
     assert_eq!((count("/data/member/snap", ".snap"), count("/data/member/wal", ".wal")), (3, 4));
 }
 
-/// A directory whose page store holds three megabytes that nobody needs.
+/// Returns a disk whose backend has 3 MB of free pages.
 fn bloated() -> SharedDisk {
     let disk = disk();
     let mut world = World::on(disk.clone(), Choices::default());
@@ -335,7 +335,7 @@ fn bloated() -> SharedDisk {
         world.pass();
         world.finish_jobs();
     }
-    assert!(matches!(world.answer("compact"), Some(Ok(_))), "its deletions are in the page store");
+    assert!(matches!(world.answer("compact"), Some(Ok(_))), "the physical compaction should have finished");
     world.member.stop(world.log, &mut Vec::new()).unwrap();
     disk
 }
@@ -352,12 +352,12 @@ fn a_start_defragments_if_that_frees_as_much_as_was_asked_for() {
     };
     let large = size_after(None);
     assert!(large > 3_000_000, "{large}");
-    assert_eq!(size_after(Some(100 << 20)), large, "so much is not to be had");
+    assert_eq!(size_after(Some(100 << 20)), large, "the reclaimable space is below the threshold");
     let small = size_after(Some(1 << 20));
     assert!(small < 500_000, "{small} of {large}");
 }
 
-/// The leader writes down every five minutes how long leases still live: the next start goes on from there.
+/// The leader checkpoints the remaining lease TTLs every five minutes, and a restart resumes from the checkpoint.
 #[test]
 fn leases_live_as_long_as_was_written_down_where_the_gate_says_so() {
     for (lease_checkpoint_ms, left) in [(None, 900..=1000), (Some(CHECKPOINT_MS), 600..=720)] {
@@ -388,7 +388,7 @@ fn leases_live_as_long_as_was_written_down_where_the_gate_says_so() {
     }
 }
 
-/// A million keys take seconds; a leader that is silent for so long is none any more.
+/// Deleting a million keys takes seconds. A leader that blocked for that long would lose leadership.
 #[test]
 fn between_steps_of_a_large_deletion_the_member_hears_and_nobody_sees_half_of_it() {
     let mut world = World::new(Choices { keys_at_once: 2, ..Choices::default() });
@@ -407,7 +407,7 @@ fn between_steps_of_a_large_deletion_the_member_hears_and_nobody_sees_half_of_it
     while world.member.is_half_way() {
         assert_eq!((world.answer("delete"), world.answer("put behind it")), (None, None));
         assert_eq!(world.member.applied().revision(), before + 1);
-        assert!(world.member.next_tick_ms() <= world.now_ms, "it goes on at once");
+        assert!(world.member.next_tick_ms() <= world.now_ms, "the next step should be due immediately");
         turns += 1;
         world.settle();
     }

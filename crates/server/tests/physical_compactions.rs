@@ -1,4 +1,4 @@
-//! A physical compaction is answered when its deletions are in the page store, not before.
+//! Tests that a physical Compact request completes only after its deletions are flushed to the backend.
 
 use api::pb::etcdserverpb as pb;
 use disk::{SharedDisk, SimDisk, SimOptions};
@@ -129,14 +129,14 @@ fn a_checkpoint_begun_before_the_last_deletion_does_not_answer() {
     world.ask("compaction", compaction(12));
     world.pass(1);
     world.finish_job();
-    // A periodic checkpoint comes while the compaction pauses, and is on its way when that may go on.
+    // A periodic flush starts during the compaction's pause and is still running when the pause ends.
     world.ask("put", Request::Put(pb::PutRequest { key: "k".into(), ..Default::default() }));
     world.answered.clear();
     world.pass(PAUSE_MS - 1);
     world.pass(1);
-    assert!(world.member.next_tick_ms() > world.now_ms, "nothing is to be done before it ends");
+    assert!(world.member.next_tick_ms() > world.now_ms, "no work should be due until the flush finishes");
     world.finish_job();
-    assert!(world.answered.is_empty(), "one batch is deleted, and one record is left");
+    assert!(world.answered.is_empty(), "the compaction must not complete while a record remains");
     assert_eq!(world.jobs.len(), 1);
     world.finish_job();
     assert!(matches!(world.answered[..], [("compaction", Ok(Response::Compact(_)))]));
@@ -165,13 +165,13 @@ fn the_index_is_gone_through_at_once_at_rest_and_a_step_a_millisecond_beside_wri
     world.pass(0);
     assert!(world.member.compacts_at(world.now_ms));
     world.member.call(world.now_ms, "put", put(0));
-    for _ in ["while it waits", "when it is applied"] {
+    for _ in ["put pending", "put applied"] {
         assert!(!world.member.compacts_at(world.now_ms) && world.member.compacts_at(world.now_ms + 1));
         world.pass(0);
     }
     world.pass(1);
     (0..3).for_each(|_| world.pass(0));
-    assert_eq!(world.jobs.len(), 1, "five steps, and then the records");
+    assert_eq!(world.jobs.len(), 1, "a flush should start after five index steps");
 }
 
 #[test]
@@ -190,6 +190,6 @@ fn a_sweep_is_at_leisure_unless_much_was_written_during_the_one_before() {
         world.finish_job();
         assert!(!world.member.is_compacting());
         world.ask("put", put(CHECKPOINT_BYTES));
-        assert!(!world.jobs[0].is_at_leisure(), "it has nothing to sweep");
+        assert!(!world.jobs[0].is_at_leisure(), "a flush without compaction work has normal priority");
     }
 }

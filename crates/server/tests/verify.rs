@@ -1,4 +1,4 @@
-//! `ETCD_VERIFY`: what is looked at when it is asked for, and only then.
+//! Tests that each `ETCD_VERIFY` check runs when it is enabled, and only then.
 
 use api::pb::etcdserverpb as pb;
 use disk::{Crash, SimDisk, SimOptions};
@@ -51,7 +51,7 @@ fn boot(disk: &SimDisk) -> (Member<u32>, LogWriter) {
     (member, log)
 }
 
-/// A stopped member's disk: some puts and a deletion, all in the page store.
+/// Returns the disk of a cleanly stopped member, with some puts flushed to the backend.
 fn stopped(verify: Verify) -> SimDisk {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let (mut member, mut log) = boot(&disk);
@@ -67,7 +67,7 @@ fn stopped(verify: Verify) -> SimDisk {
     disk
 }
 
-/// Puts a pair into the page store, behind everybody's back.
+/// Writes a key and value directly to the backend file, bypassing the member.
 fn forge(disk: &SimDisk, bucket: &str, key: &[u8], value: &[u8]) {
     let db = bolt::Db::open(disk.shared(), Path::new("/data/member/snap/db"), bolt::Options::default()).unwrap();
     let mut tx = db.begin().unwrap();
@@ -93,12 +93,12 @@ fn a_sound_directory_passes_and_the_variable_changes_nothing() {
         verify.directory(&disk.shared(), &layout, store::Options::default()).unwrap();
         bytes
     };
-    assert!(image(ALL) == image(Verify::default()), "verifying wrote something");
+    assert!(image(ALL) == image(Verify::default()), "verification modified the database");
 }
 
 #[test]
 fn a_broken_invariant_is_found_when_it_is_asked_for() {
-    let forgeries: [(&str, &[u8], &[u8], &str); 1] = [("members_removed", b"1", b"removed", "member 1 was removed")];
+    let forgeries: [(&str, &[u8], &[u8], &str); 1] = [("members_removed", b"1", b"removed", "member 1 is both active and marked as removed")];
     for (bucket, key, value, name) in forgeries {
         let disk = stopped(Verify::default());
         forge(&disk, bucket, key, value);
@@ -115,7 +115,7 @@ fn a_broken_invariant_is_found_when_it_is_asked_for() {
     }
 }
 
-/// The rule of every open, which the tool looks at, too.
+/// Offline verification checks the same index invariant as member startup.
 #[test]
 fn a_page_store_ahead_of_the_log_is_found_offline() {
     let disk = stopped(Verify::default());
@@ -124,7 +124,7 @@ fn a_page_store_ahead_of_the_log_is_found_offline() {
     let offline = |verify: Verify| verify.directory(&disk.shared(), &layout, store::Options::default());
     offline(Verify::parse("assert").unwrap()).unwrap();
     let why = offline(ALL).unwrap_err().to_string();
-    assert!(why.contains("is ahead of the log"), "{why}");
+    assert!(why.contains("is ahead of the WAL"), "{why}");
 }
 
 #[test]

@@ -1,17 +1,18 @@
-//! What a member's disk holds must do for Go's server, too, whatever the crash: the two take turns with one directory.
+//! Checks that Go etcd could start from the data directory after any crash, because users may switch between the two servers.
 
 use disk::SharedDisk;
 use std::path::Path;
 use wal::snap::Snapshotter;
 use wal::{Wal, WalError, WalSnapshot};
 
-/// Go begins at the newest `.snap` that can be read and that the log records, without one at the log's first entry; ours
-/// does without them, and would never miss one. Answers the index of the newest snapshot that the log records, 0 for none.
+/// Checks that Go etcd could replay the WAL, and returns the index of the latest raft snapshot recorded in it (0 if none).
+///
+/// Go etcd starts from the latest readable `.snap` file that the WAL records, or from the first entry if there is none. oxetcd does not need `.snap` files and would not notice a missing one.
 ///
 /// # Errors
-/// The log does not reach back to there.
+/// Fails if the WAL does not reach back to that starting point.
 pub fn serve_go(disk: &SharedDisk) -> Result<u64, String> {
-    go_reads(disk).map_err(|e| format!("Go's server could not go on with these files: {e}"))
+    go_reads(disk).map_err(|e| format!("Go etcd could not start from this data directory: {e}"))
 }
 
 fn go_reads(disk: &SharedDisk) -> Result<u64, WalError> {
@@ -28,11 +29,11 @@ fn go_reads(disk: &SharedDisk) -> Result<u64, WalError> {
     Ok(recorded.last().map_or(0, |snapshot| snapshot.index))
 }
 
-/// The consistent index of the page store as it lies there.
+/// Returns the consistent index stored in the database file.
 ///
 /// # Errors
-/// There is none, or it can't be read.
+/// Fails if the file is missing or unreadable.
 pub fn stored_index(disk: &SharedDisk) -> Result<u64, String> {
     let stored = store::stored_index(disk.clone(), Path::new("/data/member/snap/db"));
-    stored.map_err(|e| format!("the page store can't be read: {e}"))
+    stored.map_err(|e| format!("failed to read the backend: {e}"))
 }

@@ -1,4 +1,4 @@
-//! Database snapshots, as whoever gets one would look at them.
+//! Opens and verifies the database snapshots that clients download.
 
 use crate::model::Model;
 use crate::verdict;
@@ -7,14 +7,14 @@ use std::path::Path;
 use std::sync::Arc;
 use store::{Applied, Store};
 
-/// What the shipping store finds in it.
+/// Opens a database snapshot with the production store and returns its state.
 ///
 /// # Errors
-/// It does not open it.
+/// Fails if the store cannot open the snapshot.
 pub fn open(bytes: &[u8], options: store::Options) -> Result<Arc<Applied>, String> {
     let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX });
     let path = Path::new("/db");
-    let wrap = |e: &dyn std::fmt::Display| format!("the snapshot can't be opened: {e}");
+    let wrap = |e: &dyn std::fmt::Display| format!("failed to open the database snapshot: {e}");
     let file = disk.shared().open(path, OpenOptions::create()).map_err(|e| wrap(&e))?;
     file.write_at(bytes, 0).map_err(|e| wrap(&e))?;
     drop(file);
@@ -22,20 +22,20 @@ pub fn open(bytes: &[u8], options: store::Options) -> Result<Arc<Applied>, Strin
     Ok(store.publish().0)
 }
 
-/// The state is the model's, HashKV included.
+/// Checks that a database snapshot's state and HashKV match the model.
 ///
 /// # Errors
-/// What differs.
+/// Describes the first difference.
 pub fn check(applied: &Applied, model: &Model) -> Result<(), String> {
-    verdict::compare(model, applied).map_err(|e| format!("the snapshot's state: {e}"))?;
+    verdict::compare(model, applied).map_err(|e| format!("database snapshot differs from the model: {e}"))?;
     if model.is_empty() {
         return Ok(());
     }
-    let hash = applied.hash_kv(0, &|_| ()).map_err(|e| format!("the snapshot can't be read: {e}"))?.hash;
+    let hash = applied.hash_kv(0, &|_| ()).map_err(|e| format!("failed to hash the database snapshot: {e}"))?.hash;
     match hash == model.hash_kv(model.revision) {
         true => Ok(()),
         false => {
-            Err(format!("the snapshot's HashKV is {hash:08x}, the model says {:08x}", model.hash_kv(model.revision)))
+            Err(format!("database snapshot has HashKV {hash:08x}, expected {:08x}", model.hash_kv(model.revision)))
         }
     }
 }

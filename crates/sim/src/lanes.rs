@@ -1,5 +1,4 @@
-//! Runs that know nothing of one another go on several threads; what comes of them is told in their order, as one thread
-//! would tell it.
+//! Runs independent simulations on several threads and reports the results in input order, as a single thread would.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroUsize;
@@ -7,19 +6,18 @@ use std::ops::ControlFlow;
 use std::sync::{Mutex, PoisonError, mpsc};
 use std::thread;
 
-/// What a main thread has: lives run there, too.
+/// Stack size of worker threads. It matches the main thread, where simulations also run.
 const STACK_BYTES: usize = 8 << 20;
 
-/// Threads that can work at once here.
+/// Returns the number of CPUs available to this process.
 pub fn processors() -> usize {
     thread::available_parallelism().map_or(1, NonZeroUsize::get)
 }
 
-/// Runs each item on one of `lanes` threads, and hands over the results in the items' order until `take` has enough. An item
-/// is drawn when a thread is free for it.
+/// Calls `run` on each item using `threads` threads, and passes the results to `on_result` in input order until it returns `Break`. Items are taken from the iterator only when a thread is free.
 ///
 /// # Panics
-/// As `run` does; or if there can't be a thread.
+/// Panics if `run` panics or a thread cannot be spawned.
 pub fn in_order<I: Copy + Send, T: Send>(
     lanes: usize,
     items: impl Iterator<Item = I> + Send,
@@ -32,13 +30,13 @@ pub fn in_order<I: Copy + Send, T: Send>(
         let (results, arrived) = mpsc::channel();
         for _ in 0..lanes.max(1) {
             let (results, next, run) = (results.clone(), &next, &run);
-            // Nobody listens any more when there is enough.
+            // The receiver is dropped when `on_result` stops early, which ends this loop.
             let lane = move || {
                 while let Some((at, item)) = next()
                     && results.send((at, item, run(item))).is_ok()
                 {}
             };
-            thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, lane).expect("there can be a thread");
+            thread::Builder::new().stack_size(STACK_BYTES).spawn_scoped(scope, lane).expect("failed to spawn a worker thread");
         }
         drop(results);
         let (mut early, mut due) = (BTreeMap::new(), 0);
@@ -54,7 +52,7 @@ pub fn in_order<I: Copy + Send, T: Send>(
     });
 }
 
-/// The first item, in their order, of which `run` makes something, and what.
+/// Returns the first item, in input order, for which `run` returns `Some`, together with that value.
 pub fn find_map<I: Copy + Send, T: Send>(
     lanes: usize,
     items: impl Iterator<Item = I> + Send,
@@ -78,7 +76,7 @@ mod tests {
 
     #[test]
     fn results_come_in_the_order_of_the_items_whoever_is_first() {
-        // The first item ends after the second has begun: both are under way at once.
+        // The barrier forces the first two items to run concurrently.
         let both = Barrier::new(2);
         let run = |n: u64| {
             if n < 2 {

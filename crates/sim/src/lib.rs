@@ -1,20 +1,18 @@
-//! The simulator: the code that ships, in a world that is decided by a seed.
+//! Deterministic simulator: runs the production server code on a simulated disk, network and clock, all driven by one seed.
 //!
-//! `cargo run -p sim --bin sim -- --seeds 0..200` runs seeds, each twice: a seed whose two runs differ is a bug of
-//! its own. `--sweep SEED` runs a short life and then crashes it at each of its disk operations. On failure the
-//! seed is printed and how to replay it with every event.
+//! `cargo run -p sim --bin sim -- --seeds 0..200` runs each seed twice and fails if the two runs differ, because that reveals nondeterminism. `--sweep SEED` performs a short run and then repeats it with a crash at each of its disk operations. On failure, the simulator prints the seed and a command that replays it with a full trace.
 //!
-//! | room | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `model` | an etcd that is obviously right, and HashKV from its definition |
-//! | `ops` | what clients ask |
-//! | `verdict` | which course of events explains what was seen |
-//! | `clocks` | which leases may, and which must have expired |
-//! | `image`, `files` | what a database snapshot holds; what a crash must leave on a disk |
-//! | `streams`, `watchers` | the shipping watch hub, its clients, and what each watcher is owed |
-//! | `world` | one member, its disk, time, faults, snapshots |
-//! | `cluster` | several, and the network between them |
-//! | `lanes` | seeds on several threads |
+//! | `model` | a simple reference model of etcd, including HashKV |
+//! | `ops` | random client requests |
+//! | `verify` | the search for an execution that explains the observed results |
+//! | `lease_clocks` | earliest and latest expiry time of each lease |
+//! | `db_snapshot`, `files` | checks of database snapshots and of the files left by a crash |
+//! | `streams`, `watchers` | the production watch hub, simulated clients, and expected events |
+//! | `world` | single-member simulation |
+//! | `cluster` | multi-member simulation, including the network |
+//! | `parallel` | running seeds on several threads |
 
 mod clocks;
 pub mod cluster;

@@ -1,7 +1,6 @@
-//! A small etcd that is obviously right: every revision in a list, every question answered by walking it.
+//! A deliberately simple reference model of etcd, which keeps revisions in a list and serves queries by scanning it.
 //!
-//! Written from reference/semantics.md, not from the product's code. It never forgets what happened (that is what
-//! watchers are checked against), and beside it keeps what a compaction leaves (that is what HashKV sees).
+//! The model is written from Go etcd's semantics, independently of the production code. It keeps the full event history for checking watchers, and separately the records that survive compaction for computing HashKV.
 
 mod auth;
 mod hash;
@@ -22,48 +21,48 @@ use server::Response;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// Shorter leases are raised to it, seconds: the member is configured alike.
+/// Minimum lease TTL, in seconds. Shorter TTLs are raised to this value, in both the model and the simulated members.
 pub const MIN_LEASE_TTL: i64 = 2;
 
-/// One change of one key, as the bucket `key` keeps it.
+/// One change to one key, as stored in the backend's `key` bucket.
 #[derive(Debug)]
 struct Record {
     main: i64,
     sub: i64,
     key: Bytes,
-    /// `None` is a tombstone.
+    /// The new key-value pair, or `None` for a tombstone.
     kv: Option<KeyValue>,
 }
 
-/// What a watcher may be told of one key at one revision.
+/// The watch event expected for one change to one key.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Happening {
     pub delete: bool,
-    /// A deletion's has key and revision only.
+    /// The new key-value pair. For a deletion, only the key and mod revision are set.
     pub kv: KeyValue,
-    /// What the key held one revision before.
+    /// The key-value pair at the previous revision, if any.
     pub prev: Option<KeyValue>,
 }
 
-/// The whole state. Cheap to clone: the past is shared.
+/// The complete modeled state of etcd. Cloning is cheap because the history is shared.
 #[derive(Clone, Debug)]
 pub struct Model {
     pub revision: i64,
     pub compacted: i64,
-    /// All revisions at which compactions ended.
+    /// The target revisions of all past compactions.
     compactions: Vec<i64>,
     records: Vec<Rc<Record>>,
     live: BTreeMap<Bytes, KeyValue>,
-    /// Granted TTL, seconds, and which grant it was: an id may be given again.
+    /// Maps each lease ID to its granted TTL in seconds and a grant number, which distinguishes reuses of the ID.
     leases: BTreeMap<i64, (i64, u64)>,
     grants: u64,
     pub alarms: BTreeSet<(u64, i32)>,
     pub auth: Rc<Auth>,
     pub members: Rc<Members>,
     pub cluster_version: Option<String>,
-    /// Where a downgrade that is enabled leads to.
+    /// The target version, if a downgrade is enabled.
     pub downgrade: Option<String>,
-    /// Revision 2 and up, in order; nothing is ever removed.
+    /// The events of each revision, starting at revision 2. Never compacted.
     history: Vec<Rc<Vec<Happening>>>,
 }
 
@@ -87,7 +86,7 @@ impl Default for Model {
     }
 }
 
-/// One revision in the making.
+/// A write transaction that collects the changes of one revision.
 struct Writing<'a> {
     model: &'a mut Model,
     main: i64,
@@ -95,13 +94,12 @@ struct Writing<'a> {
 }
 
 impl Model {
-    /// As [`Model::apply_as`], where nobody asks for permissions.
+    /// Like [`Model::apply_as`], for simulations without auth.
     pub fn apply(&mut self, op: &Op) -> Result<Response, api::Error> {
         self.apply_as(op, &Claim::default(), 0)
     }
 
-    /// Applies the operation as etcd would, as whom the claim says; `index` is its entry's. Headers hold the revision only.
-    /// The error is etcd's.
+    /// Applies `op`, the log entry at `index`, as the user in `auth_info`, and returns the response or error that etcd would. Response headers contain only the revision.
     pub fn apply_as(&mut self, op: &Op, claim: &Claim, index: u64) -> Result<Response, api::Error> {
         if op.is_about_data() && self.alarms.iter().any(|(_, kind)| *kind == pb::AlarmType::Corrupt as i32) {
             return Err(api::Error::Corrupt);
@@ -149,7 +147,7 @@ impl Model {
                 Ok(Response::Compact(pb::CompactionResponse { header: self.header() }))
             }
             Op::Alarm(r) => Ok(Response::Alarm(self.alarm(r))),
-            Op::Auth(_) => unreachable!("it was dealt with"),
+            Op::Auth(_) => unreachable!("auth requests are handled above"),
             Op::Downgrade(r) => {
                 self.downgrade = (!r.version.is_empty()).then(|| r.version.clone());
                 Ok(Response::Downgrade(pb::DowngradeResponse::default()))
@@ -157,7 +155,7 @@ impl Model {
         }
     }
 
-    /// Whether a downgrade to this version could begin (reference/semantics.md 10.12).
+    /// Validates a downgrade to `version`: it must be one minor version lower, and no downgrade may be in progress.
     pub fn check_downgrade(&self, version: &str) -> Result<(), api::Error> {
         let minor = |version: &str| version.split('.').nth(1).and_then(|minor| minor.parse::<u64>().ok());
         let target = minor(version).ok_or(api::Error::WrongDowngradeVersionFormat)?;
@@ -173,7 +171,7 @@ impl Model {
         Some(pb::ResponseHeader { revision: self.revision, ..Default::default() })
     }
 
-    /// Whether the alarm stands that refuses everything that needs room.
+    /// Returns whether a NOSPACE alarm is active, which rejects all requests that need space.
     pub fn full(&self) -> bool {
         self.alarms.iter().any(|(_, kind)| *kind == pb::AlarmType::Nospace as i32)
     }
@@ -207,7 +205,7 @@ impl Model {
         Ok(())
     }
 
-    /// Keys that hang on the lease, ascending.
+    /// Returns the keys attached to the lease, in ascending order.
     pub fn attached(&self, id: i64) -> Vec<Bytes> {
         self.live.values().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect()
     }
@@ -246,7 +244,7 @@ impl Model {
         pb::AlarmResponse { header: self.header(), alarms }
     }
 
-    /// The newest change of each key at or below `revision`.
+    /// Returns the `(main, sub)` revision of each key's latest change at or before `revision`.
     fn newest_at(&self, revision: i64) -> BTreeMap<Bytes, (i64, i64)> {
         let old = self.records.iter().filter(|r| r.main <= revision);
         old.map(|r| (r.key.clone(), (r.main, r.sub))).collect()
@@ -256,7 +254,7 @@ impl Model {
         self.live.keys().filter(|k| covers(key, end, k)).cloned().collect()
     }
 
-    /// All keys as they were at `revision`.
+    /// Returns all key-value pairs as of `revision`.
     fn at(&self, revision: i64) -> Vec<KeyValue> {
         let mut state = BTreeMap::new();
         for r in self.records.iter().filter(|r| r.main <= revision) {
@@ -268,23 +266,23 @@ impl Model {
         state.into_values().collect()
     }
 
-    /// Every live key and nothing else: equal states give equal answers.
+    /// Returns a range response with all current keys, for comparing states.
     pub fn everything(&self) -> pb::RangeResponse {
         let kvs: Vec<KeyValue> = self.live.values().cloned().collect();
         pb::RangeResponse { header: self.header(), count: kvs.len() as i64, kvs, more: false }
     }
 
-    /// Leases and their TTL, with the keys that hang on them.
+    /// Returns the granted TTL and attached keys of each lease.
     pub fn leases(&self) -> BTreeMap<i64, (i64, Vec<Bytes>)> {
         self.leases.iter().map(|(id, (ttl, _))| (*id, (*ttl, self.attached(*id)))).collect()
     }
 
-    /// Granted TTL in seconds, and a number that no other grant has.
+    /// Returns the lease's granted TTL in seconds and its unique grant number.
     pub fn lease(&self, id: i64) -> Option<(i64, u64)> {
         self.leases.get(&id).copied()
     }
 
-    /// The one that was granted most, if that is so many seconds.
+    /// Returns the lease with the longest granted TTL, if that is at least `ttl` seconds.
     pub fn long_lease(&self, ttl: i64) -> Option<i64> {
         let longest = self.leases.iter().max_by_key(|(_, (granted, _))| *granted);
         longest.filter(|(_, (granted, _))| *granted >= ttl).map(|(id, _)| *id)
@@ -294,14 +292,14 @@ impl Model {
         self.leases.keys().copied().collect()
     }
 
-    /// Whether HashKV at this revision rests on the state alone: not on how far the compaction has come, as it does where no key
-    /// lived.
+    /// Returns whether the model can predict HashKV at `revision`. If no key existed then, the hash depends on the progress of compaction.
     pub fn has_hash_at(&self, revision: i64) -> bool {
         revision > self.compacted && !self.at(revision).is_empty()
     }
 
-    /// Whether a compaction may have left nothing of it: at its very revision that keeps what a key came to, not what it was in
-    /// between. `happening` is one of this model's own: two deletions of a key in one revision differ in nothing but their place.
+    /// Returns whether a compaction at the event's revision may have removed it, because only a key's last change in that revision is kept.
+    ///
+    /// `event` must be borrowed from this model. It is compared by address, since two deletions of a key in one revision are otherwise equal.
     pub fn may_be_gone(&self, happening: &Happening) -> bool {
         let Happening { kv, .. } = happening;
         let last = || self.happenings(kv.mod_revision).iter().rfind(|other| other.kv.key == kv.key);
@@ -316,7 +314,7 @@ impl Model {
         self.live.is_empty()
     }
 
-    /// What a revision did; nothing at revisions outside `2..=self.revision`.
+    /// Returns the events of `revision`, or an empty slice if it is outside `2..=self.revision`.
     pub fn happenings(&self, revision: i64) -> &[Happening] {
         let at = usize::try_from(revision - 2).ok();
         at.and_then(|at| self.history.get(at)).map_or(&[], |h| h.as_slice())
@@ -357,7 +355,7 @@ impl Writing<'_> {
         old
     }
 
-    /// What watchers are told was there: not what this very revision put.
+    /// Returns the `prev_kv` for a watch event, skipping any value written earlier in the same revision.
     fn before(&self, old: Option<KeyValue>) -> Option<KeyValue> {
         match old {
             Some(kv) if kv.mod_revision == self.main => {
@@ -373,7 +371,7 @@ impl Writing<'_> {
     }
 }
 
-/// Whether `[key, end)` holds `k`; an empty end means the key alone, `\0` everything from it on.
+/// Returns whether `[key, end)` contains `k`. An empty `end` matches only `key`, and `\0` means no upper bound.
 pub fn covers(key: &Bytes, end: &Bytes, k: &Bytes) -> bool {
     match end.as_ref() {
         [] => k == key,

@@ -1,4 +1,4 @@
-//! What clients ask: operations that go through the log, and how they are drawn.
+//! Client operations that go through the raft log, and their random generator.
 
 mod auth;
 
@@ -13,9 +13,9 @@ use pb::request_op::Request as TxnOp;
 use prost::Message as _;
 use server::Request;
 
-/// Keys that clients write: `k00` … `k11`.
+/// Number of distinct keys that clients write: `k00` to `k11`.
 const KEYS: u64 = 12;
-/// Fewer than the revocations that a member has under way at once: all that expire together go together.
+/// Maximum number of leases. It is below a member's limit on concurrent revocations, so leases that expire together are revoked together.
 const LEASES_MAX: usize = 12;
 
 /// A request that the member proposes.
@@ -33,18 +33,19 @@ pub enum Op {
     },
     Compact(pb::CompactionRequest),
     Alarm(pb::AlarmRequest),
-    /// Users and roles.
+    /// A request to the Auth service.
     Auth(Box<Request>),
-    /// A downgrade is enabled, to a version, or cancelled.
+    /// Enables a downgrade to a target version, or cancels it.
     Downgrade(pb::DowngradeRequest),
 }
 
-/// As members are configured, and what an entry holds beside its request at most, bytes.
+/// Maximum request size configured on simulated members, in bytes.
 pub const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// Maximum size of a log entry excluding its request, in bytes.
 const HEADER_BYTES_MAX: usize = 100;
 
 impl Op {
-    /// Whether a member refuses it so as it stands, whatever there is: it is never proposed.
+    /// Returns whether a member may reject this operation with `e` regardless of its state, without proposing it.
     pub fn is_refused_with(&self, e: &api::Error) -> bool {
         match e {
             api::Error::RequestTooLarge => self.is_too_large(),
@@ -53,12 +54,12 @@ impl Op {
         }
     }
 
-    /// Whether a member may refuse it for its size.
+    /// Returns whether the operation may exceed the request size limit.
     fn is_too_large(&self) -> bool {
         self.log_bytes() > REQUEST_BYTES_MAX as u64
     }
 
-    /// What its entry takes in the log at most, bytes.
+    /// Returns an upper bound on the size of the operation's log entry, in bytes.
     pub fn log_bytes(&self) -> u64 {
         let bytes = match self {
             Op::Put(r) => r.encoded_len(),
@@ -82,18 +83,18 @@ impl Op {
         }
     }
 
-    /// Whether it goes another way than the log (reference/semantics.md 5.10).
+    /// Returns whether this is a read-only transaction, which bypasses the raft log.
     pub fn is_read(&self) -> bool {
         let is_range = |op: &pb::RequestOp| matches!(op.request, Some(TxnOp::RequestRange(_)));
         matches!(self, Op::Txn(r) if r.success.iter().chain(&r.failure).all(is_range))
     }
 
-    /// Whether it is refused while data are said to be corrupt (reference/semantics.md 10.10).
+    /// Returns whether the operation is rejected while a CORRUPT alarm is active.
     pub fn is_about_data(&self) -> bool {
         !matches!(self, Op::Alarm(_) | Op::Auth(_) | Op::Downgrade(_))
     }
 
-    /// Whether the quota counts it: puts anywhere in it, and leases (reference/semantics.md 10.8).
+    /// Returns whether the operation counts against the backend quota: puts, transactions that contain a put, and lease grants.
     pub fn costs(&self) -> bool {
         match self {
             Op::Put(_) | Op::Grant { .. } => true,
@@ -111,22 +112,21 @@ fn has_put(r: &pb::TxnRequest) -> bool {
     })
 }
 
-/// Whether there are transactions in it.
+/// Returns whether the transaction contains nested transactions.
 pub fn is_nested(r: &pb::TxnRequest) -> bool {
     r.success.iter().chain(&r.failure).any(|op| matches!(op.request, Some(TxnOp::RequestTxn(_))))
 }
 
-/// Draws what is asked next. `serial` makes values and lease ids unique.
+/// Generates random client requests. `serial` makes values and lease IDs unique.
 pub struct Draw<'a> {
     pub rng: &'a mut Rng,
     pub model: &'a Model,
     pub serial: u64,
     pub member_id: u64,
-    /// Shortest and longest TTL of new leases, seconds.
+    /// Minimum and maximum TTL of new leases, in seconds.
     pub ttl: (u64, u64),
     pub big_values: bool,
-    /// There are users and roles. Then ranges end behind their begin: what Go says of permissions for others depends on the
-    /// shape of its trees.
+    /// Whether the simulation uses auth. If so, no empty or inverted ranges are generated, because Go etcd's permission check for them depends on the shape of its interval tree.
     pub auth: bool,
 }
 
@@ -148,7 +148,7 @@ impl Draw<'_> {
         }
     }
 
-    /// Mostly to the only version that there is to downgrade to.
+    /// Generates a downgrade request, most often with the only valid target version.
     pub fn downgrade(&mut self) -> pb::DowngradeRequest {
         use pb::downgrade_request::DowngradeAction;
         let action = match self.rng.below(4) {
@@ -165,7 +165,7 @@ impl Draw<'_> {
         Bytes::from(format!("k{:02}", self.rng.below(KEYS)))
     }
 
-    /// A key, or a range: up to a key, or everything above.
+    /// Generates a `(key, range_end)` pair for a single key, a bounded range or an unbounded range.
     pub fn span(&mut self) -> (Bytes, Bytes) {
         let (key, end) = (self.key(), self.end());
         match self.auth && end.len() > 1 && end <= key {
@@ -185,7 +185,7 @@ impl Draw<'_> {
 
     fn value(&mut self) -> Bytes {
         let size = match self.rng.below(100) {
-            // Beside another event, the largest are more than one watch response takes.
+            // The largest values, together with another event, exceed the size limit of one watch response.
             0 if self.big_values => {
                 if self.apart().one_in(8) {
                     600_000
@@ -205,7 +205,7 @@ impl Draw<'_> {
         if self.rng.one_in(3) { self.lease_or_unknown() } else { 0 }
     }
 
-    /// Mostly one that lives.
+    /// Returns a lease ID, usually that of an existing lease.
     pub fn lease_or_unknown(&mut self) -> i64 {
         let leases = self.model.lease_ids();
         if leases.is_empty() || self.rng.one_in(10) {
@@ -242,7 +242,7 @@ impl Draw<'_> {
 
     fn compact(&mut self) -> Op {
         let back = self.rng.below(30) as i64;
-        // Now and then a revision that is not there yet.
+        // Occasionally request a future revision.
         let ahead = if self.rng.one_in(12) { 40 } else { 0 };
         let revision = (self.model.revision + ahead - back).max(1);
         Op::Compact(pb::CompactionRequest { revision, physical: self.rng.one_in(3) })
@@ -270,12 +270,12 @@ impl Draw<'_> {
         request
     }
 
-    /// For later additions: what was drawn before them stays as it was.
+    /// Returns a separate random generator, so that newly added choices do not change the sequence of existing seeds.
     fn apart(&self) -> Rng {
         Rng::new(self.rng.clone().draw())
     }
 
-    /// Now and then an order, and only some revisions.
+    /// Occasionally adds a sort order and revision filters to the request.
     fn arrange(&self, r: &mut pb::RangeRequest) {
         let mut more = self.apart();
         if more.one_in(3) {
@@ -289,7 +289,7 @@ impl Draw<'_> {
         }
     }
 
-    /// Mostly one that etcd does not refuse for a key that it writes twice.
+    /// Generates a transaction, usually one that passes the duplicate key check.
     fn txn_request(&mut self) -> pb::TxnRequest {
         let txn = self.any_txn();
         if writes_twice(&txn) && !self.rng.one_in(8) { self.txn_request() } else { txn }
@@ -303,7 +303,7 @@ impl Draw<'_> {
         self.txn_of(&mut keys, 2)
     }
 
-    /// Puts take their keys from `keys`, the last first. Both branches begin with the same: only one of them runs.
+    /// Generates a transaction whose puts pop their keys from `keys`. Both branches may use the same keys, because only one runs.
     fn txn_of(&mut self, keys: &mut Vec<Bytes>, depth: u32) -> pb::TxnRequest {
         let compares = self.rng.below(3);
         let compare = (0..compares).map(|_| self.compare()).collect();
@@ -325,7 +325,7 @@ impl Draw<'_> {
         ops.map(|op| pb::RequestOp { request: Some(op) }).collect()
     }
 
-    /// Now and then of a revision that is not there yet.
+    /// Generates a range for a transaction, occasionally at a future revision.
     fn range_in_txn(&mut self) -> pb::RangeRequest {
         let mut request = self.range_request();
         if self.rng.one_in(16) {
@@ -352,7 +352,7 @@ impl Draw<'_> {
         let (key, range_end) = self.span();
         let same = self.model.value(&key).filter(|_| target == CompareTarget::Value && self.rng.one_in(2));
         let (union, range_end) = match same {
-            // Compare and swap.
+            // Compare with the key's current value, as a compare-and-swap does.
             Some(value) => (TargetUnion::Value(value), Bytes::new()),
             None => (union, range_end),
         };

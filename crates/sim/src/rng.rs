@@ -1,6 +1,6 @@
-//! The only randomness there is: a seed goes in, the same numbers come out.
+//! The simulator's only source of randomness. The same seed always yields the same sequence.
 
-/// SplitMix64.
+/// A SplitMix64 pseudorandom number generator.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
@@ -17,12 +17,12 @@ impl Rng {
         z ^ (z >> 31)
     }
 
-    /// A number in `[0, n)`.
+    /// Returns a random number in `[0, n)`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         self.draw() % n.max(1)
     }
 
-    /// True once in `n` times.
+    /// Returns true with probability `1 / n`.
     pub fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }

@@ -1,5 +1,4 @@
-//! The watch hub's room: the shipping hub behind a bounded inbox, as the driver feeds it, and clients that read its
-//! streams at their own pace, come back after their stream ended, and check every response.
+//! Watch simulation: runs the production watch hub behind a bounded inbox, as the driver does. Simulated clients read their streams at different speeds, reconnect when a stream ends, and check every response.
 
 use crate::model::{Auth, Model};
 use crate::ops::{self, Draw};
@@ -14,64 +13,64 @@ use std::rc::Rc;
 use store::watch::{Config, Effect, HistoryJob, HistoryResult, Hub, Input, StreamId};
 use store::{Applied, Change};
 
-/// Places of a stream's outbox: fewer than the driver's, so that the writes of a short run fill them.
+/// Number of slots in a stream's outbox. Smaller than in production, so that a short run can fill it.
 pub const OUTBOX_MAX: usize = 128;
-/// As the driver: the hub keeps to `OUTBOX_MAX` places, answers to requests come on top.
+/// Capacity of a stream's response channel. As in the driver, it has spare slots beyond `OUTBOX_MAX` for responses to client requests.
 const CHANNEL: usize = OUTBOX_MAX + 64;
-/// A stream's interval is that much longer at most (`crates/etcd/src/driver` spreads them), ms.
+/// Maximum jitter added to a stream's progress interval, in milliseconds. The production driver also adds jitter.
 const JITTER_MS: u64 = 30;
-/// Between two looks at the hub's clock in peace, at most, ms.
+/// Maximum interval between hub ticks in the liveness phase, in milliseconds.
 const LOOK_MS: u64 = 2000;
-/// Watchers that a client keeps at once.
+/// Maximum number of watchers per client.
 const WATCHERS_MAX: usize = 6;
 
-/// What becomes of a watch that somebody asks for now.
+/// The actual and expected result of authorizing a watch.
 pub struct Permission {
-    /// By the shipping check.
+    /// The result of the production permission check.
     pub seen: Result<(), api::Error>,
-    /// By the model.
+    /// The result according to the model.
     pub expected: Result<(), api::Error>,
-    /// By whose rules.
+    /// The model's auth state at the time of the check.
     pub auth: Rc<Auth>,
 }
 
-/// Says so.
+/// A function that authorizes a watch create request.
 pub type Permit<'a> = &'a dyn Fn(&Who, &pb::WatchCreateRequest) -> Permission;
 
-/// Where there are no users.
+/// Allows every watch, for simulations without auth.
 pub fn anybody(_: &Who, _: &pb::WatchCreateRequest) -> Permission {
     Permission { seen: Ok(()), expected: Ok(()), auth: Rc::default() }
 }
 
-/// One client's stream.
+/// A simulated client with one watch stream.
 pub struct Client {
     stream: StreamId,
     who: Who,
-    /// What the network holds on its way to the hub.
+    /// Requests in flight to the hub.
     requests: VecDeque<Input>,
-    /// What the transport holds on its way to the client: in each place a response, or those of a burst.
+    /// Responses in flight to the client. Each slot holds one response or one burst of responses.
     responses: VecDeque<Vec<pb::WatchResponse>>,
-    /// Places that the hub counts as taken up, each by so many responses.
+    /// Number of responses in each outbox slot that the hub still considers occupied.
     outstanding: VecDeque<usize>,
-    /// Asked, in order, and not answered.
+    /// Create requests that await a response, in the order sent.
     creating: VecDeque<Spec>,
-    /// Of those of them that the hub has seen.
+    /// Authorization results for the pending create requests that have reached the hub.
     permissions: VecDeque<Permission>,
     watchers: BTreeMap<i64, Watcher>,
-    /// What the client wants cancelled, and has no answer to.
+    /// Watch IDs with a cancel request that awaits a response.
     canceling: Vec<i64>,
-    /// In peace: whether it asked how far it is, and whether it was told.
+    /// State of the liveness phase's progress request: `None` if not sent, otherwise whether the response has arrived.
     progress: Option<bool>,
-    /// Cancelled by the server; the ids stay taken.
+    /// IDs of watchers canceled by the server. These IDs remain reserved.
     ended: BTreeSet<i64>,
-    /// Reads once in so many chances.
+    /// The client reads its responses with probability `1 / slowness` at each opportunity.
     slowness: u64,
 }
 
-/// Whether a watch asks for something.
+/// A predicate that tests whether a create request uses a particular watch option.
 type Wish = fn(&pb::WatchCreateRequest) -> bool;
 
-/// What a watch may ask for, for reports.
+/// The watch options that are counted in reports, with their labels.
 pub const WISHES: [(&str, Wish); 5] = [
     ("watches with filters", |r| !r.filters.is_empty()),
     ("watches with previous values", |r| r.prev_kv),
@@ -80,7 +79,7 @@ pub const WISHES: [(&str, Wish); 5] = [
     ("watches from a revision", |r| r.start_revision != 0),
 ];
 
-/// Everything about watching.
+/// One member's watch hub and its simulated clients.
 pub struct Streams {
     hub: Hub,
     access: WatchAccess,
@@ -89,7 +88,7 @@ pub struct Streams {
     /// Set when the hub sent an event that the model does not allow its client to read.
     leak: Option<String>,
     inbox: VecDeque<Input>,
-    /// Places in the inbox; beyond it there is a gap.
+    /// Capacity of the hub's inbox. When it is full, published changes are dropped and the hub must resync.
     capacity: usize,
     gap: bool,
     job: Option<HistoryJob>,
@@ -97,15 +96,16 @@ pub struct Streams {
     next_stream: u64,
     pub want_prev: Option<bool>,
     progress_interval_ms: u64,
-    /// Places that the hub is never told are free: its outbox is smaller by them, until [`Streams::drain`].
+    /// Number of outbox slots whose credit is withheld from the hub, to simulate a smaller outbox until [`Streams::drain`].
     withheld: usize,
     pub delivered: u64,
-    /// Responses that are parts of others.
+    /// Number of response fragments received.
     pub fragments: u64,
-    /// Responses that told of progress, and bursts that took the last place of an outbox.
+    /// Number of progress notifications received.
     pub bookmarks: u64,
+    /// Number of bursts that filled the last slot of an outbox.
     pub full_outboxes: u64,
-    /// Watches that began, by [`WISHES`].
+    /// Number of watches created with each option in [`WATCH_OPTIONS`].
     pub wishes: [u64; WISHES.len()],
     pub gaps: u64,
     pub compacted: u64,
@@ -126,12 +126,12 @@ fn new_hub(applied: &Applied, progress_interval_ms: u64) -> Hub {
 }
 
 impl Streams {
-    /// Watchers of all clients.
+    /// Returns the total number of watchers over all clients.
     pub fn watchers(&self) -> u64 {
         self.clients.iter().map(Client::watchers).sum()
     }
 
-    /// `outbox`: places that a client may leave filled before its watchers fall behind, [`OUTBOX_MAX`] at most.
+    /// Creates a hub and connects `clients` clients. `outbox`, at most [`OUTBOX_MAX`], is the number of slots that a client may leave unread before its watchers fall behind.
     pub fn new(rng: &mut Rng, clients: u64, outbox: usize, applied: &Applied) -> Streams {
         let progress_interval_ms = 300 + rng.below(2000);
         let mut streams = Streams {
@@ -178,7 +178,7 @@ impl Streams {
         streams
     }
 
-    /// The member came back: a new hub, and every client opens its stream again.
+    /// Creates a new hub after a member restart and reconnects every client.
     pub fn restart(&mut self, applied: &Applied, now_ms: u64) {
         self.hub = new_hub(applied, self.progress_interval_ms);
         (self.access, self.auth) = (WatchAccess::default(), applied.auth().clone());
@@ -187,7 +187,7 @@ impl Streams {
         (0..self.clients.len()).for_each(|at| self.connect(at, now_ms));
     }
 
-    /// Opens a new stream for the client, whose watchers go on where they were.
+    /// Opens a new stream for the client and resumes its watchers from their next revision.
     fn connect(&mut self, at: usize, now_ms: u64) {
         self.next_stream += 1;
         let stream = StreamId(self.next_stream);
@@ -224,7 +224,7 @@ impl Streams {
         client.requests.push_back(Input::Request { stream: client.stream, request, permitted: Ok(()) });
     }
 
-    /// A client goes elsewhere, with all its watchers.
+    /// Disconnects a random client and returns it with its watchers, so that it can move to another member.
     pub fn leave(&mut self, rng: &mut Rng) -> Option<Client> {
         let clients = self.clients.len() as u64;
         let client = (clients > 0).then(|| self.clients.swap_remove(rng.below(clients) as usize))?;
@@ -232,13 +232,13 @@ impl Streams {
         Some(client)
     }
 
-    /// A client comes from elsewhere; its watchers go on where they were.
+    /// Connects a client that moved from another member, and resumes its watchers.
     pub fn welcome(&mut self, client: Client, now_ms: u64) {
         self.clients.push(client);
         self.connect(self.clients.len() - 1, now_ms);
     }
 
-    // ---- the core's end, as `driver::hub::Feed` ---------------------------------------------------------------
+    // ---- Input from the core, mirroring the production driver ----
 
     pub fn publish(&mut self, applied: &Applied, changes: Vec<Change>) {
         self.auth = applied.auth().clone();
@@ -248,13 +248,14 @@ impl Streams {
         }
     }
 
+    /// Makes the hub resync if it has missed published changes.
     pub fn mend(&mut self, applied: &Applied) {
         if self.gap {
             self.try_send(Input::Resync { revision: applied.revision(), term: applied.term() });
         }
     }
 
-    /// A leader's database took the place of the member's: what happened in between was not published.
+    /// Records that a database snapshot replaced the member's state. The hub must resync, because the skipped changes were never published.
     pub fn lose(&mut self, applied: &Applied) {
         self.auth = applied.auth().clone();
         self.gap = true;
@@ -269,9 +270,9 @@ impl Streams {
         }
     }
 
-    // ---- the hub's thread -------------------------------------------------------------------------------------
+    // ---- Watch hub thread ----
 
-    /// Handles up to `n` inputs, then gives credit and tells the time.
+    /// Lets the hub handle up to `n` inputs, then returns flow-control credit to it and ticks its clock.
     pub fn pump(&mut self, n: usize, now_ms: u64, permit: Permit<'_>) {
         let mut effects = Vec::new();
         for (stream, _) in self.access.review(&self.auth, &mut self.hub, &mut effects) {
@@ -305,7 +306,7 @@ impl Streams {
         self.carry_out(&mut effects, now_ms, permit);
     }
 
-    /// As the driver's hub: who may watch is looked up when the request is handled.
+    /// Authorizes a create request at the moment the hub handles it, as the production driver does.
     fn permit(&mut self, input: &mut Input, permit: Permit<'_>) {
         if let Input::Close { stream } = input {
             self.access.closed(*stream);
@@ -327,12 +328,12 @@ impl Streams {
                 Effect::Send { stream, response } => self.send(stream, vec![response], now_ms, permit),
                 Effect::SendBurst { stream, burst } => {
                     let places = self.clients.iter().find(|c| c.stream == stream).map_or(0, |c| c.outstanding.len());
-                    assert!(places < OUTBOX_MAX, "events are put into a full outbox");
+                    assert!(places < OUTBOX_MAX, "the hub sent events to a full outbox");
                     self.full_outboxes += u64::from(places + 1 == OUTBOX_MAX);
                     self.send(stream, burst.responses().collect(), now_ms, permit);
                 }
                 Effect::ReadHistory { job } => {
-                    assert!(self.job.is_none(), "the hub asks for one history read at a time");
+                    assert!(self.job.is_none(), "the hub must request only one history read at a time");
                     self.job = Some(job);
                 }
                 Effect::WantPrev(on) => self.want_prev = Some(on),
@@ -357,14 +358,14 @@ impl Streams {
         client.responses.push_back(responses);
     }
 
-    /// The stream ends without a word, and the client comes back.
+    /// Closes the client's stream without a final response, and reconnects the client.
     fn disconnect(&mut self, at: usize, now_ms: u64) {
-        // The end takes the way of all inputs; the driver waits for room.
+        // `Close` goes through the inbox like any input. It ignores the capacity here, because the driver would wait for a free slot.
         self.inbox.push_back(Input::Close { stream: self.clients[at].stream });
         self.connect(at, now_ms);
     }
 
-    /// The history read that waits, to be run on the newest state.
+    /// Takes the hub's pending history read, which the caller must run on the latest state.
     pub fn take_job(&mut self) -> Option<HistoryJob> {
         self.job.take()
     }
@@ -375,7 +376,7 @@ impl Streams {
 
     // ---- clients ----------------------------------------------------------------------------------------------
 
-    /// A client does something: watches, cancels, asks for progress, leaves.
+    /// Makes a random client create a watch, cancel one, request progress, or reconnect.
     pub fn act(&mut self, draw: &mut Draw<'_>, now_ms: u64) {
         if self.clients.is_empty() {
             return;
@@ -403,7 +404,7 @@ impl Streams {
         }
     }
 
-    /// Clients take what their pace allows and check it.
+    /// Gives each client a chance, depending on its speed, to read and check its pending responses.
     pub fn read(&mut self, rng: &mut Rng, model: &Model) -> Result<(), String> {
         for at in 0..self.clients.len() {
             if rng.one_in(self.clients[at].slowness) {
@@ -451,7 +452,7 @@ impl Streams {
                 client.progress = client.progress.map(|_| true);
                 client.watchers.values_mut().try_for_each(|w| w.progress(revision, model))
             }
-            None => Err(format!("{response:?} for a watcher that is not there")),
+            None => Err(format!("{response:?} for an unknown watcher")),
         }
     }
 
@@ -468,18 +469,18 @@ impl Streams {
         }
         if response.compact_revision == 0 {
             let asked = client.canceling.iter().position(|asked| *asked == id);
-            let asked = asked.ok_or(format!("{response:?}, which nobody asked for"))?;
+            let asked = asked.ok_or(format!("unrequested cancellation: {response:?}"))?;
             client.canceling.remove(asked);
-            // Possibly of a watcher that had been cancelled already.
+            // The server may already have canceled this watcher.
             return match client.watchers.remove(&id).is_some() || client.ended.remove(&id) {
                 true => Ok(()),
-                false => Err(format!("{response:?} for a watcher that is not there")),
+                false => Err(format!("{response:?} for an unknown watcher")),
             };
         }
-        let watcher = client.watchers.remove(&id).ok_or(format!("{response:?} for a watcher that is not there"))?;
+        let watcher = client.watchers.remove(&id).ok_or(format!("{response:?} for an unknown watcher"))?;
         watcher.compacted(response, model)?;
         client.ended.insert(id);
-        // Who begins in what is compacted already is told so at once.
+        // Do not count watchers whose start revision was already compacted when they were created.
         self.compacted += u64::from(response.compact_revision > watcher.compacted_then);
         let request =
             pb::WatchCreateRequest { start_revision: response.compact_revision, watch_id: 0, ..watcher.spec.request };
@@ -487,13 +488,13 @@ impl Streams {
         Ok(())
     }
 
-    /// Without faults and with everyone reading, nobody is owed anything in the end. True when all is quiet.
+    /// Runs the hub and lets all clients read until no responses remain. Returns true if no work or progress notification is outstanding.
     pub fn drain(&mut self, model: &Model, now_ms: u64, permit: Permit<'_>) -> Result<bool, String> {
         self.withheld = 0;
         for at in 0..self.clients.len() {
             self.ask_progress(at, model);
         }
-        // What a client took the hub learns with the next pump, and may have held back more (seed 13079).
+        // Loop because the hub receives credit only in the next `pump`, and may then send more (found by seed 13079).
         loop {
             self.pump(usize::MAX, now_ms, permit);
             for at in 0..self.clients.len() {
@@ -511,7 +512,7 @@ impl Streams {
         Ok(told && self.inbox.is_empty() && self.job.is_none() && !self.gap && self.clients.iter().all(quiet))
     }
 
-    /// Whose watchers have all begun, and been told of everything, is told how far they are: it asks until then.
+    /// Sends a progress request unless the client already got a response. It may need repeating, because the hub responds only when all of the stream's watchers have started and are synced.
     fn ask_progress(&mut self, at: usize, model: &Model) {
         let client = &mut self.clients[at];
         if client.progress != Some(true) && client.may_be_told_progress(model) {
@@ -520,8 +521,7 @@ impl Streams {
         }
     }
 
-    /// Whether all idle watchers that want to know how far they are were told so without asking again: at the second tick, since
-    /// there may have been events before the first.
+    /// Returns whether every idle watcher with `progress_notify` has received a periodic notification. Allows two intervals, because events may have suppressed the first notification.
     fn idle_are_told(&mut self, model: &Model, now_ms: u64) -> Result<bool, String> {
         let within_ms = 2 * (self.progress_interval_ms + JITTER_MS + LOOK_MS);
         let mut all = true;
@@ -539,7 +539,7 @@ impl Streams {
             for (id, watcher) in &client.watchers {
                 if let Some(revision) = watcher.owed(model, model.revision) {
                     let stream = client.stream.0;
-                    return Err(format!("watcher {id} of stream {stream} never got the events of {revision}"));
+                    return Err(format!("watcher {id} of stream {stream} never received revision {revision}"));
                 }
             }
         }
@@ -548,24 +548,24 @@ impl Streams {
 }
 
 impl Client {
-    /// Watchers that it has.
+    /// Returns the number of watchers of this client.
     pub fn watchers(&self) -> u64 {
         self.watchers.len() as u64
     }
 
-    /// Not while one of its watchers begins later.
+    /// Returns whether a progress request can get a response: the client has watchers, and none starts at a future revision.
     fn may_be_told_progress(&self, model: &Model) -> bool {
         !self.watchers.is_empty() && self.watchers.values().all(|watcher| watcher.has_begun(model))
     }
 
-    /// Whether the watch whose answer comes next is not for this client.
+    /// Returns whether the model denies permission for the oldest pending create request.
     fn is_forbidden(&self) -> bool {
         self.permissions.front().is_some_and(|permission| permission.expected.is_err())
     }
 
     fn created(&mut self, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
-        let Some(spec) = self.creating.pop_front() else { return Err(format!("{response:?} that nobody asked for")) };
-        let Some(permission) = self.permissions.pop_front() else { return Err(format!("{response:?} too early")) };
+        let Some(spec) = self.creating.pop_front() else { return Err(format!("unrequested create response: {response:?}")) };
+        let Some(permission) = self.permissions.pop_front() else { return Err(format!("{response:?} arrived before the request was authorized")) };
         let name = ops::name(&self.who).to_owned();
         let refused = permission.expected.is_err()
             || spec.is_refused(|id| self.watchers.contains_key(&id) || self.ended.contains(&id));
@@ -574,12 +574,12 @@ impl Client {
             false if !refused && !self.watchers.contains_key(&response.watch_id) => {
                 let id = response.watch_id;
                 if spec.request.watch_id != 0 && spec.request.watch_id != id {
-                    return Err(format!("{spec:?} was given the id {id}"));
+                    return Err(format!("{spec:?} was assigned the wrong watch ID {id}"));
                 }
                 self.watchers.insert(id, Watcher::created(spec, &response, model, (name, permission.auth))?);
                 Ok(())
             }
-            _ => Err(format!("{spec:?} is answered by {response:?} (to be refused: {refused})")),
+            _ => Err(format!("unexpected response to {spec:?}: {response:?} (rejection expected: {refused})")),
         }
     }
 }

@@ -1,23 +1,22 @@
-//! A crash at every disk operation of a short life, in every mode of losing what was not synced.
+//! Crash sweep: repeats a short run with a crash at every disk operation, in every mode of losing unsynced data.
 
 use crate::world::run_with_crash;
 use disk::Crash;
 
 const MODES: [Crash; 3] = [Crash::Lose, Crash::Random, Crash::Keep];
 
-/// What a sweep did.
+/// Statistics of one crash sweep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Disk operations of the life without a crash.
+    /// Number of disk operations in the run without an injected crash.
     pub operations: u64,
     pub lives: u64,
 }
 
-/// Runs the seed's life once to count its disk operations, then once for each of them (or each `stride`-th) and each
-/// mode, crashing there.
+/// Runs the seed once to count its disk operations, then reruns it with a crash at every `stride`-th operation in each crash mode.
 ///
 /// # Errors
-/// What went wrong, and where.
+/// Describes the failed check and the crash point.
 pub fn run(seed: u64, steps: u64, stride: u64) -> Result<Report, String> {
     let operations = run_with_crash(seed, steps, None, Crash::Keep, false)?.operations;
     let mut report = Report { operations, lives: 0 };
@@ -26,8 +25,7 @@ pub fn run(seed: u64, steps: u64, stride: u64) -> Result<Report, String> {
         for mode in MODES {
             let life = run_with_crash(seed, steps, Some(at), mode, false)
                 .map_err(|e| format!("crash at disk operation {at} of {operations}, {mode:?}: {e}"))?;
-            // Every life ends with a crash, and the one that was asked for comes on top: but for the operation at
-            // which the last one comes anyway, which is one in each mode.
+            // Expect two crashes: the injected one and the one that ends every run. They coincide at one operation per mode.
             uncrashed += usize::from(life.crashes < 2);
             if uncrashed > MODES.len() {
                 return Err(format!("no crash at disk operation {at} of {operations}, {mode:?}"));

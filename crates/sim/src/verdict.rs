@@ -1,9 +1,8 @@
-//! What the log must have done: finds the course of events that explains what was seen, or says that there is none.
+//! Verifies a single member by searching for an execution of the model that explains the observed responses and state.
 //!
-//! Asked operations go through the log in the order of asking; revocations of expired leases follow those that were
-//! asked before the tick that proposed them. After a turn every asked operation is in; after a crash some prefix is.
-//! Two things are not known from outside: whether the quota refused an operation before the log or after its effect,
-//! and what became of an operation that was answered with a timeout. Both are decided by the published changes.
+//! Operations enter the log in the order they were sent. Revocations of expired leases follow the operations sent before the tick that proposed them. After a step, all pending operations have been applied; after a crash, some prefix has.
+//!
+//! Responses leave two things open: whether the quota rejected an operation before or after it took effect, and whether an operation that timed out was applied. The published changes decide both.
 
 use crate::clocks::Clocks;
 use crate::model::{Auth, Happening, Model, User, plain};
@@ -15,58 +14,58 @@ use store::{Applied, Change, Event, Prev};
 
 pub type Outcome = Result<Response, api::Error>;
 
-/// An operation on its way, and its answer if there is one.
+/// An operation that was sent but not yet verified, with its response if one has arrived.
 #[derive(Clone, Debug)]
 pub struct Asked {
     pub ticket: u64,
     pub op: Op,
     pub asked_ms: u64,
-    /// The disk was full, and the log's last segment, too, but for what is kept for the member's own.
+    /// Whether both the disk and the last WAL segment were full, apart from the reserve for the member's internal entries.
     pub log_full: bool,
     pub reply: Option<Outcome>,
 }
 
-/// What was seen.
+/// The observed state of the member, and the conditions under which it ran.
 pub struct Evidence<'a> {
     pub applied: &'a Applied,
-    /// By revision; complete except for what was compacted.
+    /// The published changes by revision. Only compacted revisions may be missing.
     pub changes: BTreeMap<i64, Change>,
     pub clocks: &'a Clocks,
     pub now_ms: u64,
     pub quota: bool,
-    /// The disk was filled up.
+    /// Whether a full-disk fault was injected.
     pub full: bool,
-    /// The page store may lag so far behind that proposals are refused.
+    /// Whether proposals may be rejected because too many changes are unflushed.
     pub lagging: bool,
-    /// After a crash: some of the last operations may be missing, if nobody was told that they are done.
+    /// Whether the member crashed, in which case trailing unacknowledged operations may be missing.
     pub crashed: bool,
     pub member_id: u64,
-    /// A call is answered with a timeout after this.
+    /// The member's request timeout, in milliseconds.
     pub timeout_ms: u64,
 }
 
-/// How many failed explanations are told.
+/// Maximum number of rejected executions to describe in an error.
 const WHYS_MAX: usize = 4;
 
 struct Search<'a> {
     evidence: &'a Evidence<'a>,
     asked: &'a [Asked],
-    /// Why each explanation that was tried failed, the first of them.
+    /// The reasons why the first few candidate executions were rejected.
     whys: Vec<String>,
 }
 
-/// A course of events so far.
+/// The state of a partial candidate execution.
 #[derive(Clone)]
 struct Course {
     model: Model,
-    /// An operation went over the quota when it was applied: the alarm is raised after it.
+    /// Whether an operation exceeded the quota when it was applied, so that the NOSPACE alarm follows it.
     late_alarm: bool,
 }
 
-/// The state after everything that happened, and how many of the asked operations did.
+/// Finds an execution that matches `observed`. Returns the resulting model and the number of `pending` operations that it includes.
 ///
 /// # Errors
-/// Nothing explains it; the text says why not.
+/// If no execution matches, describes why the candidates were rejected.
 pub fn explain(model: &Model, asked: &[Asked], evidence: &Evidence<'_>) -> Result<(Model, usize), String> {
     let mut search = Search { evidence, asked, whys: Vec::new() };
     let course = Course { model: model.clone(), late_alarm: false };
@@ -100,11 +99,11 @@ impl Search<'_> {
 
     fn fail(&mut self, at: usize, why: String) {
         if self.whys.len() < WHYS_MAX {
-            self.whys.push(format!("after {at} of {}: {why}", self.asked.len()));
+            self.whys.push(format!("after {at} of {} operations: {why}", self.asked.len()));
         }
     }
 
-    /// The operation went through the log.
+    /// Extends the execution, assuming that the operation was applied.
     fn applied(&self, mut course: Course, asked: &Asked) -> Result<Course, String> {
         let before = course.model.revision;
         let outcome = course.model.apply(&asked.op);
@@ -119,7 +118,7 @@ impl Search<'_> {
         let physical = matches!(&asked.op, Op::Compact(r) if r.physical);
         let mut reply = match &asked.reply {
             None if self.evidence.crashed || physical => return Ok(()),
-            None => return Err(format!("{} {:?} is not answered", asked.ticket, asked.op)),
+            None => return Err(format!("request {} {:?} got no response", asked.ticket, asked.op)),
             Some(reply) => reply.clone(),
         };
         if reply == Err(api::Error::Timeout) && self.evidence.now_ms >= asked.asked_ms + self.evidence.timeout_ms {
@@ -135,11 +134,11 @@ impl Search<'_> {
         }
         match reply == *outcome {
             true => Ok(()),
-            false => Err(format!("{} {:?} answered {reply:?}, the model says {outcome:?}", asked.ticket, asked.op)),
+            false => Err(format!("request {} {:?} returned {reply:?}, expected {outcome:?}", asked.ticket, asked.op)),
         }
     }
 
-    /// The quota refused it before it was proposed: the alarm went through the log instead.
+    /// Extends the execution, assuming that the quota check rejected the operation and a NOSPACE alarm was proposed instead.
     fn refused_for_space(&self, mut course: Course, asked: &Asked) -> Option<Course> {
         let answered = matches!(asked.reply, None | Some(Err(api::Error::NoSpace | api::Error::Timeout)));
         if !self.evidence.quota || !asked.op.costs() || !answered {
@@ -149,9 +148,9 @@ impl Search<'_> {
         Some(course)
     }
 
-    /// There was no room for another log segment, or the page store lags too far, or it is refused as it stands: nothing happened.
+    /// Extends the execution, assuming that the operation was rejected without effect: because of a full WAL, backpressure or an invalid request.
     fn refused_without_effect(&self, course: Course, asked: &Asked) -> Option<Course> {
-        // What takes no space has its part of the log's last segment.
+        // Operations that the quota does not count may use a reserved part of the last WAL segment.
         let full = self.evidence.full && (asked.op.costs() || asked.log_full);
         let possible = match &asked.reply {
             None => self.evidence.crashed && (full || self.evidence.lagging),
@@ -167,32 +166,32 @@ impl Search<'_> {
         (self.evidence.member_id, pb::AlarmType::Nospace as i32)
     }
 
-    /// What the newest revision of the model did must have been published just so.
+    /// Checks that the member published exactly the events of the model's latest revision.
     fn check_change(&self, model: &Model, what: &str) -> Result<(), String> {
         let revision = model.revision;
         if revision > self.evidence.applied.revision() {
             return Err(format!(
-                "{what} makes revision {revision}, the member is at {}",
+                "{what} creates revision {revision}, but the member is at {}",
                 self.evidence.applied.revision()
             ));
         }
         if self.evidence.crashed && revision <= self.evidence.applied.compact_revision() {
-            // What a crash left may be compacted already.
+            // A revision recovered after a crash may already be compacted, so its events cannot be compared.
             return Ok(());
         }
         let Some(change) = self.evidence.changes.get(&revision) else {
-            return Err(format!("{what} makes revision {revision}, which was not published"));
+            return Err(format!("{what} creates revision {revision}, which was not published"));
         };
         let happened = model.happenings(revision);
         let same = change.events.len() == happened.len()
             && change.events.iter().zip(happened).all(|(event, happening)| is_same(event, happening));
         match same {
             true => Ok(()),
-            false => Err(format!("{what} is to do {happened:?}, published is {change:?}")),
+            false => Err(format!("{what} should produce {happened:?}, but {change:?} was published")),
         }
     }
 
-    /// What is left must be expiry, and then the states must be equal.
+    /// Attributes any remaining changes to lease expiry, then checks that the model equals the member's state.
     fn finish(&self, mut course: Course, all: bool) -> Result<Model, String> {
         let applied = self.evidence.applied;
         if all {
@@ -209,7 +208,7 @@ impl Search<'_> {
             course.model.alarms.insert(self.nospace());
         }
         if self.evidence.crashed && self.evidence.quota {
-            // The alarm of an operation that went over the quota may be in the log or not.
+            // The alarm raised by an operation that exceeded the quota may or may not have survived the crash.
             let alarmed = applied.alarms().iter().any(|a| (a.member_id, a.alarm) == self.nospace());
             if alarmed {
                 course.model.alarms.insert(self.nospace());
@@ -220,7 +219,7 @@ impl Search<'_> {
     }
 
     fn expire_next(&self, model: &Model) -> Result<Model, String> {
-        let mut why = format!("revision {} was published and nobody asked for it", model.revision + 1);
+        let mut why = format!("revision {} was published, but no request explains it", model.revision + 1);
         for id in model.lease_ids().into_iter().filter(|id| !model.attached(*id).is_empty()) {
             match self.expire(model, id).and_then(|m| self.check_change(&m, "an expiry").map(|()| m)) {
                 Ok(next) => return Ok(next),
@@ -254,10 +253,10 @@ fn text(name: &bytes::Bytes) -> String {
     String::from_utf8_lossy(name).into_owned()
 }
 
-/// Everything that can be seen of a state.
+/// Compares a member's revisions, leases, alarms, auth state and keys with the model.
 ///
 /// # Errors
-/// What differs.
+/// Describes the first difference.
 pub fn compare(model: &Model, applied: &Applied) -> Result<(), String> {
     let seen = (applied.revision(), applied.compact_revision());
     if seen != (model.revision, model.compacted) {

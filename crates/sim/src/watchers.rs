@@ -1,8 +1,9 @@
-//! One watcher as its client sees it: what it may be told next follows from the model's history and nothing else.
+//! Checks the responses that one watcher receives against the model's history.
 //!
-//! Checked: no event lost, doubled or out of order; a revision's events together; previous values right or compacted
-//! away; nothing before `created` and nothing after `canceled`; progress never ahead of what was delivered; in the end, word
-//! of it without being asked.
+//! - No event is lost, duplicated or reordered, and the events of a revision arrive together.
+//! - Previous values are correct unless they were compacted.
+//! - Nothing arrives before `created` or after `canceled`.
+//! - Progress notifications never run ahead of delivered events, and periodic ones eventually arrive.
 
 use crate::cluster::permissions;
 use crate::model::{Auth, Happening, Model, covers};
@@ -12,17 +13,17 @@ use bytes::Bytes;
 use pb::watch_create_request::FilterType;
 use std::rc::Rc;
 
-/// What a client asked for.
+/// The request with which a client creates a watcher.
 #[derive(Clone, Debug)]
 pub struct Spec {
     pub request: pb::WatchCreateRequest,
 }
 
-/// Whether a watcher to which nothing happens hears so: in peace, if it asked for that.
+/// Tracks whether an idle watcher with `progress_notify` gets a notification during the liveness phase.
 #[derive(Clone, Copy, Debug)]
 enum Idle {
     Unknown,
-    /// Since this revision, and it must hear of it by then.
+    /// The watcher has been idle since `revision` and must be notified by `until_ms`.
     Since {
         revision: i64,
         until_ms: u64,
@@ -30,17 +31,17 @@ enum Idle {
     Told,
 }
 
-/// A watcher that was created.
+/// Client-side state of an established watcher.
 #[derive(Clone, Debug)]
 pub struct Watcher {
     pub spec: Spec,
-    /// The first revision whose events are still to come.
+    /// The first revision whose events have not been received yet.
     pub cursor: i64,
-    /// The newest compaction when it began.
+    /// The compact revision when the watcher was created.
     pub compacted_then: i64,
-    /// Events of a response that comes in fragments.
+    /// Events received so far from a fragmented response.
     parts: Vec<mvccpb::Event>,
-    /// Who watches, and who might what when the watch began: that is when etcd asks.
+    /// The user name and the auth state at watch creation, which is when etcd checks permissions.
     rights: (String, Rc<Auth>),
     idle: Idle,
 }
@@ -53,7 +54,7 @@ impl Spec {
         !r.filters.contains(&(filter as i32)) && covers(&from, &r.range_end, key)
     }
 
-    /// Whether etcd refuses it.
+    /// Returns whether etcd rejects the request as invalid. `taken` returns whether a watch ID is in use.
     pub fn is_refused(&self, taken: impl Fn(i64) -> bool) -> bool {
         let r = &self.request;
         let ranged = !r.range_end.is_empty() && r.range_end.as_ref() != [0];
@@ -62,7 +63,7 @@ impl Spec {
 }
 
 impl Watcher {
-    /// The answer to the create request came.
+    /// Checks the response to a create request and returns the new watcher.
     pub fn created(
         spec: Spec,
         response: &pb::WatchResponse,
@@ -78,7 +79,7 @@ impl Watcher {
         Ok(Watcher { cursor, spec, compacted_then, parts: Vec::new(), rights, idle: Idle::Unknown })
     }
 
-    /// Whether the watcher is still owed something up to `revision`.
+    /// Returns the first revision up to `revision` with an event that the watcher has yet to receive.
     pub fn owed(&self, model: &Model, revision: i64) -> Option<i64> {
         let mut revisions = self.cursor.max(2)..=revision.min(model.revision);
         revisions.find(|r| {
@@ -86,7 +87,7 @@ impl Watcher {
         })
     }
 
-    /// A response with events came.
+    /// Checks that a response contains exactly the next expected events, and advances the cursor.
     pub fn deliver(&mut self, response: pb::WatchResponse, model: &Model) -> Result<(), String> {
         let header = response.header.as_ref().map_or(0, |h| h.revision);
         self.parts.extend(response.events);
@@ -96,14 +97,14 @@ impl Watcher {
         let events = std::mem::take(&mut self.parts);
         let last = events.last().and_then(|e| e.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
         if last < self.cursor || header < last || header > model.revision {
-            return Err(format!("events up to {last} under header {header}, expected from {} on", self.cursor));
+            return Err(format!("got events up to revision {last} with header revision {header}; next expected is {}", self.cursor));
         }
         let happened = (self.cursor..=last).flat_map(|revision| model.happenings(revision));
-        // From the end: of two that look alike, the later one is never gone.
+        // Match in reverse, because compaction never removes the later of two identical events.
         let mut expected = happened.filter(|h| self.spec.wants(h.delete, &h.kv.key)).rev();
         for event in events.iter().rev() {
             let is_it = |h: &&Happening| event.kv.as_ref() == Some(&h.kv) || !model.may_be_gone(h);
-            let Some(h) = expected.find(is_it) else { return Err(format!("{event:?} did not happen, or not then")) };
+            let Some(h) = expected.find(is_it) else { return Err(format!("unexpected or out-of-order event {event:?}")) };
             permissions::shown_key(&self.rights.1, &self.rights.0, &h.kv.key)?;
             self.check_event(event, h.delete, &h.kv, h.prev.as_ref(), model)?;
         }
@@ -123,44 +124,44 @@ impl Watcher {
         model: &Model,
     ) -> Result<(), String> {
         if (event.r#type() == mvccpb::event::EventType::Delete) != delete || event.kv.as_ref() != Some(kv) {
-            return Err(format!("{event:?} was delivered where {kv:?} happened (delete: {delete})"));
+            return Err(format!("received {event:?}, expected {kv:?} (delete: {delete})"));
         }
         let wanted = prev.filter(|_| self.spec.request.prev_kv);
         let compacted = event.prev_kv.is_none() && model.compacted >= kv.mod_revision;
         match event.prev_kv.as_ref() == wanted || compacted {
             true => Ok(()),
-            false => Err(format!("previous value {:?} was delivered, it was {wanted:?} ({event:?})", event.prev_kv)),
+            false => Err(format!("received prev_kv {:?}, expected {wanted:?} ({event:?})", event.prev_kv)),
         }
     }
 
-    /// Progress was told: everything up to `revision` must have been delivered.
+    /// Checks a progress notification: all events up to `revision` must have been delivered.
     pub fn progress(&mut self, revision: i64, model: &Model) -> Result<(), String> {
         if revision > model.revision {
-            return Err(format!("progress at {revision}, the model is at {}", model.revision));
+            return Err(format!("progress notification for revision {revision}, but the model is at {}", model.revision));
         }
         if let Some(owed) = self.owed(model, revision) {
-            return Err(format!("progress at {revision}, but the events of {owed} were not delivered"));
+            return Err(format!("progress notification for revision {revision} preceded the events of {owed}"));
         }
         self.cursor = self.cursor.max(revision + 1);
         Ok(())
     }
 
-    /// Whether it has begun: who watches from a later revision on is told of no progress before.
+    /// Returns whether the start revision has been reached. Until then, the watcher gets no progress notifications.
     pub fn has_begun(&self, model: &Model) -> bool {
         self.spec.request.start_revision <= model.revision
     }
 
-    /// Progress was told without having been asked for.
+    /// Records that a periodic progress notification arrived.
     pub fn notified(&mut self) {
         if let Idle::Since { .. } = self.idle {
             self.idle = Idle::Told;
         }
     }
 
-    /// Whether it has still to be told that nothing happens; that may take `within_ms`.
+    /// Returns whether the watcher is still waiting for a periodic progress notification.
     ///
     /// # Errors
-    /// It took longer.
+    /// Fails if it has been idle for more than `within_ms` without one.
     pub fn awaits_progress(&mut self, model: &Model, now_ms: u64, within_ms: u64) -> Result<bool, String> {
         if !self.spec.request.progress_notify || !self.has_begun(model) {
             return Ok(false);
@@ -169,7 +170,7 @@ impl Watcher {
             Idle::Told => Ok(false),
             Idle::Since { revision, until_ms } if revision == model.revision => match now_ms <= until_ms {
                 true => Ok(true),
-                false => Err(format!("it is idle since revision {revision} and was not told so for {within_ms} ms")),
+                false => Err(format!("no progress notification in {within_ms} ms, idle since revision {revision}")),
             },
             Idle::Unknown | Idle::Since { .. } => {
                 self.idle = Idle::Since { revision: model.revision, until_ms: now_ms + within_ms };
@@ -178,14 +179,14 @@ impl Watcher {
         }
     }
 
-    /// The server cancelled it for a compaction.
+    /// Checks a response that cancels the watcher because its next revision was compacted.
     pub fn compacted(&self, response: &pb::WatchResponse, model: &Model) -> Result<(), String> {
         let (at, header) = (response.compact_revision, response.header.as_ref().map_or(0, |h| h.revision));
         match at > self.cursor && at <= model.compacted && header == 0 && response.cancel_reason.is_empty() {
             true => Ok(()),
             false => {
                 let (cursor, compacted) = (self.cursor, model.compacted);
-                Err(format!("cancelled by {response:?}; next was {cursor}, the compaction is at {compacted}"))
+                Err(format!("invalid cancellation {response:?}: next revision {cursor}, compacted at {compacted}"))
             }
         }
     }

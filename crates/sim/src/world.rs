@@ -1,8 +1,6 @@
-//! One member in a world that breaks: the shipping actors on a simulated disk and simulated time.
+//! Single-member simulation: the production member on a simulated disk and clock, with fault injection.
 //!
-//! The world draws what clients ask, when time passes, when a checkpoint's work completes, when watchers read, and
-//! when the disk fails. After every crash the member must come back with every acknowledged change, a prefix of the
-//! others in the order they were proposed, and nothing else; answers, events and HashKV must be the model's.
+//! The seed determines the client requests, the passage of time, and when flushes complete, watchers read and the disk fails. After every crash, the member must recover all acknowledged writes, a prefix of the other proposals, and nothing else. Responses, watch events and HashKV must match the model.
 
 mod asks;
 mod images;
@@ -26,36 +24,36 @@ use std::path::Path;
 const MEMBER_ID: u64 = 0x8e9e_05c5_2164_694d;
 const CLUSTER_ID: u64 = 0xcdf8_18e1_94e3_a8c4;
 const TICK_MS: u64 = 100;
-/// Of the log.
+/// WAL segment size, in bytes.
 const SEGMENT_BYTES: u64 = 16 << 10;
-/// The part of a segment that clients never get (`LAST_RESERVE` in `crates/server/src/log_writer.rs`).
+/// Bytes of a WAL segment that client requests can never use. Mirrors `LAST_RESERVE` in the server's WAL writer.
 const KEPT_BYTES: u64 = SEGMENT_BYTES / 8;
 const COMPACTION_PAUSE_MS: u64 = 10;
 const ELECTION_TICKS: u64 = 10;
-/// How the member sees it: 5 s and two election timeouts.
+/// The member's request timeout: 5 seconds plus two election timeouts.
 const TIMEOUT_MS: u64 = 5000 + 2 * TICK_MS * ELECTION_TICKS;
 
-/// What a run did: equal for equal seeds.
+/// Statistics of one single-member run. The same seed always produces the same report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// FNV-1a over everything that happened.
+    /// FNV-1a hash of all trace lines.
     pub trace: u64,
     pub acknowledged: u64,
     pub refused: u64,
     pub crashes: u64,
     pub reads: u64,
-    /// Watch events that clients checked.
+    /// Number of watch events that clients checked.
     pub events: u64,
-    /// Times that the hub's inbox was full.
+    /// Number of times the watch hub's inbox overflowed.
     pub gaps: u64,
-    /// Watchers that a compaction overtook.
+    /// Number of watchers canceled by a compaction.
     pub overtaken: u64,
-    /// Leases that ran out.
+    /// Number of leases that expired or were revoked.
     pub expired: u64,
-    /// Database snapshots opened and compared.
+    /// Number of database snapshots compared with the model.
     pub images: u64,
     pub defragmented: u64,
-    /// Disk operations.
+    /// Number of disk operations.
     pub operations: u64,
 }
 
@@ -81,7 +79,7 @@ impl std::fmt::Display for Report {
         write!(
             f,
             "{} operations acknowledged, {} refused, {} reads, {} crashes, {} watch events, {} gaps, {} watchers \
-             overtaken by compactions, {} leases gone, {} snapshots compared, {} defragmentations, {} disk operations",
+             canceled by compaction, {} leases revoked, {} snapshots compared, {} defragmentations, {} disk operations",
             self.acknowledged,
             self.refused,
             self.reads,
@@ -97,19 +95,20 @@ impl std::fmt::Display for Report {
     }
 }
 
-/// What this seed's world is like.
+/// The configuration of a single-member run, generated from its seed.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The disk fails and the process is killed at random.
+    /// Whether to inject random disk faults and crashes.
     pub faults: bool,
-    /// Bytes; 0 = none.
+    /// Backend quota in bytes, or 0 for none.
     quota: i64,
     lease_checkpoint: bool,
     streams: u64,
-    /// TTL of leases, seconds.
+    /// Minimum and maximum lease TTL, in seconds.
     ttl: (u64, u64),
-    /// Longest pause of the process and longest downtime, ms.
+    /// Maximum duration of a process pause, in milliseconds.
     pause_ms: u64,
+    /// Maximum downtime after a crash, in milliseconds.
     downtime_ms: u64,
     big_values: bool,
     snapshot_count: u64,
@@ -120,7 +119,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Swarm: each seed has its own mix.
+    /// Generates a random plan, so that each seed tests a different mix of settings (swarm testing).
     fn draw(rng: &mut Rng) -> Plan {
         Plan {
             faults: true,
@@ -144,33 +143,33 @@ struct World {
     rng: Rng,
     plan: Plan,
     disk: SimDisk,
-    /// A fault is armed: the member may die of it.
+    /// Whether an injected disk fault may trigger, which makes a fatal error acceptable.
     armed: bool,
-    /// A fault was armed since the member came up: it may have refused something.
+    /// Whether any fault was injected since the member started, which makes some request errors acceptable.
     harmed: bool,
-    /// The disk was filled up: the member may have refused what takes space.
+    /// Whether a full-disk fault was injected, so that requests that need space may have been rejected.
     full: bool,
-    /// When the log's last segment was full, too, as far as that was looked at.
+    /// The last time at which the final WAL segment was also found to be full.
     log_full_ms: Option<u64>,
-    /// In a sweep: the disk operation, counted from the beginning, at which the power goes.
+    /// In a crash sweep, the number of the disk operation at which power is lost.
     crash_at: Option<u64>,
-    /// What every crash leaves; `None`: drawn.
+    /// How crashes treat unsynced data, or `None` to choose randomly each time.
     crash_mode: Option<Crash>,
     now_ms: u64,
-    /// When the member last finished a turn.
+    /// Time at which the member last finished a step.
     worked_ms: u64,
     member: Option<Member<u64>>,
     log: Option<LogWriter>,
     job: Option<Box<CheckpointJob>>,
     done: Option<CheckpointDone>,
-    /// The state when the running job was made.
+    /// The model state when the current backend job was created.
     frozen: Model,
-    /// Everything acknowledged.
+    /// The model with all acknowledged operations applied.
     model: Model,
     clocks: Clocks,
-    /// Asked and not answered, in the order of asking, which is the order of the log.
+    /// Writes that await a response, in the order sent, which is also their log order.
     asked: VecDeque<Asked>,
-    /// Everything else that waits for an answer.
+    /// Requests other than pending writes that await a response, by call ID.
     calls: BTreeMap<u64, Call>,
     streams: Option<Streams>,
     images: Vec<Image>,
@@ -180,21 +179,22 @@ struct World {
     verbose: bool,
 }
 
-/// Runs one seed.
+/// Runs the single-member simulation for one seed.
 ///
 /// # Errors
-/// What went wrong, for people.
+/// Returns a description of the failed check.
 pub fn run(seed: u64, steps: u64, verbose: bool) -> Result<Report, String> {
     let mut world = World::new(seed, verbose);
     world.start()?;
     world.live(steps)
 }
 
-/// Runs one seed without random faults and crashes at disk operation `at`, counted from the beginning; `None`: never.
-/// Every crash of this life but the last leaves what `crash` says; the last loses everything that was not synced.
+/// Runs one seed without random faults, crashing at disk operation number `at` if it is given.
+///
+/// `crash` determines which unsynced data survives. The final crash of the run always loses all unsynced data.
 ///
 /// # Errors
-/// What went wrong, for people.
+/// Returns a description of the failed check.
 pub fn run_with_crash(seed: u64, steps: u64, at: Option<u64>, crash: Crash, verbose: bool) -> Result<Report, String> {
     let mut world = World::new(seed, verbose);
     world.plan.faults = false;
@@ -241,7 +241,7 @@ impl World {
         }
     }
 
-    /// The whole life after the first start: steps, peace, a last crash, peace again.
+    /// Runs a started member through `steps` random steps, a liveness phase, a final crash and a second liveness phase.
     fn live(mut self, steps: u64) -> Result<Report, String> {
         for _ in 0..steps {
             self.step()?;
@@ -297,10 +297,10 @@ impl World {
         self.crash_mode.unwrap_or_else(|| [Crash::Lose, Crash::Random, Crash::Keep][self.rng.below(3) as usize])
     }
 
-    /// Arms a failure somewhere in the next disk operations; it shows as a fatal error in some later step.
+    /// Schedules a fault in one of the next disk operations. It surfaces as a fatal error in a later step.
     fn break_disk(&mut self) -> Result<(), String> {
         let after = self.rng.below(40);
-        // There may be more room afterwards, of which the member does not know yet.
+        // Record now whether the WAL is full, because the new fault may free space before the member notices.
         self.seems_log_full(0);
         match self.rng.below(4) {
             0 => self.disk.inject(Fault::Sync { after }),
@@ -328,17 +328,17 @@ impl World {
         }
     }
 
-    /// The member's storage failed: it must have a reason.
+    /// Handles a fatal storage error by crashing the member. Fails if no injected fault explains the error.
     fn died(&mut self, e: &Fatal) -> Result<(), String> {
         if !self.armed && !self.disk.crashed() {
-            return Err(format!("the member stopped without a fault: {e}"));
+            return Err(format!("the member stopped although no fault was injected: {e}"));
         }
         self.say(|| format!("the member stopped: {e}"));
         let crash = self.draw_crash();
         self.crash(crash)
     }
 
-    /// Whether the member may refuse even what takes no space, for a request of so many bytes: it looks for room at each tick.
+    /// Returns whether the member may consider the WAL too full for any request of `bytes` bytes. It rechecks free space only once per tick.
     fn seems_log_full(&mut self, bytes: u64) -> bool {
         if self.full && self.is_log_full(bytes) {
             self.log_full_ms = Some(self.now_ms);
@@ -346,7 +346,7 @@ impl World {
         self.log_full_ms.is_some_and(|at_ms| self.now_ms <= at_ms + TICK_MS)
     }
 
-    /// Whether the log, as it stands on the disk, has no place for so much more beside what it keeps for the member's own.
+    /// Returns whether the WAL on disk lacks space for `bytes` more bytes, excluding the reserve for the member's internal entries.
     fn is_log_full(&self, bytes: u64) -> bool {
         let log = Path::new("/data/member/wal");
         let files: Vec<_> = self.disk.list().into_iter().filter(|path| path.starts_with(log)).collect();
@@ -354,7 +354,7 @@ impl World {
             let path = files.iter().rfind(|path| path.extension().is_some_and(|ext| ext == end));
             path.and_then(|path| self.disk.read_whole(path)).unwrap_or_default()
         };
-        // One that there was no room for is shorter.
+        // The preallocated next segment is short if the disk had no space for it.
         let has_next = newest("tmp").len() as u64 >= SEGMENT_BYTES
             || self.disk.shared().available(log).is_ok_and(|bytes| bytes >= SEGMENT_BYTES);
         let content = newest("wal");
@@ -363,12 +363,12 @@ impl World {
         !has_next && written + asked + bytes + KEPT_BYTES > SEGMENT_BYTES
     }
 
-    /// The checkpointer runs its job, or brings it back.
+    /// Runs the pending backend job, or reports a completed job to the member.
     fn advance_job(&mut self) -> Result<(), String> {
         let outcome = match (self.done.take(), self.job.take(), &mut self.member) {
             (Some(done), _, Some(member)) => {
                 let outcome = member.checkpointed(self.now_ms, done);
-                self.say(|| "checkpoint".into());
+                self.say(|| "flush".into());
                 outcome
             }
             (None, Some(job), _) => job.run(&|_| ()).map(|done| self.done = Some(done)),
@@ -380,7 +380,7 @@ impl World {
         }
     }
 
-    /// The hub, its readers and its clients do something.
+    /// Performs one random action of the watch hub, its history reader or its clients.
     fn watch(&mut self) -> Result<(), String> {
         let (what, now_ms) = (self.rng.below(6), self.now_ms);
         let n = 1 + self.rng.below(8) as usize;
@@ -410,13 +410,13 @@ impl World {
         Ok(())
     }
 
-    /// A reader runs the hub's read on whatever is newest now.
+    /// Runs the hub's pending history read on the latest state.
     fn read_history(&mut self) -> Result<(), String> {
         let Some(job) = self.streams.as_mut().and_then(Streams::take_job) else { return Ok(()) };
-        let Some(member) = &self.member else { return Err("no member".into()) };
+        let Some(member) = &self.member else { return Err("the member is not running".into()) };
         match job.run(&**member.applied()) {
             Ok(result) => {
-                self.streams.as_mut().expect("it made the job").history(result);
+                self.streams.as_mut().expect("the job came from these streams").history(result);
                 Ok(())
             }
             Err(e) => self.died(&Fatal::new(e.to_string())),
@@ -431,14 +431,14 @@ impl World {
         }
     }
 
-    /// Whether a compaction has anything left to do, or something else is due as soon as a batch of one would be.
+    /// Returns whether a compaction is in progress, or other work is due within `COMPACTION_PAUSE_MS`.
     fn is_busy(&self) -> bool {
         self.member.as_ref().is_some_and(|m| m.is_compacting() || m.next_tick_ms() <= self.now_ms + COMPACTION_PAUSE_MS)
     }
 
-    /// Without faults everything asked is answered, watchers are owed nothing, and the state is the model's.
+    /// Runs without faults until all requests complete, then checks that watchers received all events and that HashKV matches the model.
     fn settle(&mut self) -> Result<(), String> {
-        // In a sweep the one crash may still be to come, here too.
+        // In a crash sweep, leave the scheduled crash armed, because it may fall in this phase.
         if self.plan.faults {
             self.disk.inject(Fault::Heal);
             self.armed = false;
@@ -461,7 +461,7 @@ impl World {
             }
             if round > 4000 {
                 let waiting = self.calls.values().next();
-                return Err(format!("there is no peace; quiet: {quiet}, waiting: {waiting:?}"));
+                return Err(format!("the member did not become idle; watches idle: {quiet}, pending: {waiting:?}"));
             }
         }
         self.full = false;

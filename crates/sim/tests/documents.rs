@@ -1,24 +1,24 @@
-//! docs/TESTING.md names what there is.
+//! Checks that the tests, scenarios and mutants listed in docs/TESTING.md exist, and that the lists are complete.
 
 use std::path::Path;
 
-/// What stands between backquotes.
+/// Returns the parts of `text` that are enclosed in backticks.
 fn quoted(text: &str) -> impl Iterator<Item = &str> {
     text.split('`').skip(1).step_by(2)
 }
 
-/// Whether a test of this name is in the file.
+/// Returns whether `file` defines a function called `name`.
 fn has_test(root: &Path, file: &str, name: &str) -> bool {
     let path = root.join(file);
     let text = std::fs::read_to_string(&path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     text.contains(&format!("fn {name}("))
 }
 
-/// One row's place: a scenario, a mutant, functions of a file, or words that name none.
+/// Checks that the scenario, mutant or test functions named in `reference` exist. Other text is ignored.
 fn check(root: &Path, place: &str) {
     if let Some(mutant) = place.trim().strip_prefix("mutant ") {
         let name = quoted(mutant).next().expect("a mutant has a name");
-        let list = std::fs::read_to_string(root.join("crates/failpoint/src/mutant.rs")).expect("it is there");
+        let list = std::fs::read_to_string(root.join("crates/failpoint/src/mutant.rs")).expect("mutant.rs is readable");
         assert!(list.contains(&format!("\"{name}\"")), "there is no mutant {name}");
     } else if let Some(scenario) = place.trim().strip_prefix("scenario ") {
         let name = quoted(scenario).next().expect("a scenario has a name");
@@ -29,7 +29,7 @@ fn check(root: &Path, place: &str) {
     }
 }
 
-/// The last column of a row.
+/// Checks the references in the last column of a table row.
 fn check_places(root: &Path, row: &str) {
     let places = row.trim_end_matches('|').rsplit('|').next().expect("a row has columns");
     places.split(';').for_each(|place| check(root, place));
@@ -39,8 +39,8 @@ fn check_places(root: &Path, row: &str) {
 fn each_fault_that_seeds_found_is_kept_away() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let text = std::fs::read_to_string(root.join("docs/TESTING.md")).unwrap();
-    let (_, after) = text.split_once("### What seeds found").expect("it has its section");
-    let section = after.split_once("\n### ").expect("others follow").0;
+    let (_, after) = text.split_once("### What seeds found").expect("docs/TESTING.md has this heading");
+    let section = after.split_once("\n### ").expect("another section follows").0;
     let rows: Vec<&str> = section.lines().filter(|line| line.starts_with("| ") && line.contains('`')).collect();
     assert!(rows.len() > 9, "{rows:?}");
     rows.into_iter().for_each(|row| check_places(&root, row));
@@ -65,10 +65,10 @@ fn each_mutant_is_told_of_with_a_seed_that_notices_it() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let read = |file| std::fs::read_to_string(root.join(file)).unwrap();
     let (text, list) = (read("docs/TESTING.md"), read("crates/failpoint/src/mutant.rs"));
-    let (_, text) = text.split_once("### Mutants").expect("they have their section");
-    // As text: only a build with mutants has the list.
+    let (_, text) = text.split_once("### Mutants").expect("docs/TESTING.md has this heading");
+    // Parse the source text, because `MUTANTS` is compiled only with the `mutants` feature.
     let list =
-        list.split_once("pub const MUTANTS").and_then(|(_, rest)| rest.split_once("\n];")).expect("it is there").0;
+        list.split_once("pub const MUTANTS").and_then(|(_, rest)| rest.split_once("\n];")).expect("mutant.rs defines MUTANTS").0;
     let names: Vec<&str> = list.split('"').skip(1).step_by(4).collect();
     assert!(names.len() >= 25, "{names:?}");
     for name in names {

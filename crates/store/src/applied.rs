@@ -1,4 +1,4 @@
-//! What apply publishes: one immutable state that any thread may read for as long as it likes.
+//! The immutable state that the apply thread publishes, and the read operations on it. Any thread can hold and read it indefinitely.
 
 use crate::backend::{AtOnce, Backend, NotAtOnce, Patience, Records, Unhurried};
 use crate::encoded::{Encoder, Ranged};
@@ -16,7 +16,7 @@ use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A lease: what was granted, and what hangs on it.
+/// A lease with its granted TTL and attached keys.
 #[derive(Clone, Debug, Default)]
 pub struct Lease {
     pub(crate) ttl: i64,
@@ -24,41 +24,41 @@ pub struct Lease {
     pub(crate) keys: Tree<Strings, Attached>,
 }
 
-/// A key's attachment has no content.
+/// Unit value for the set of keys attached to a lease.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Attached;
 impl Weigh for Attached {}
 impl Weigh for Lease {}
 
 impl Lease {
-    /// Seconds granted.
+    /// Returns the granted TTL in seconds.
     pub fn ttl(&self) -> i64 {
         self.ttl
     }
 
-    /// Seconds left at the last checkpoint; 0 when there was none.
+    /// Returns the remaining TTL in seconds at the last lease checkpoint, or 0 if there was none.
     pub fn remaining_ttl(&self) -> i64 {
         self.remaining_ttl
     }
 
-    /// Attached keys, ascending.
+    /// Returns the attached keys in ascending order.
     pub fn keys(&self) -> Vec<Bytes> {
         self.keys.iter().map(|(key, _)| Bytes::copy_from_slice(key)).collect()
     }
 }
 
-/// Keys that a quick range may take.
+/// Maximum number of keys in a range that is served inline, on the calling thread.
 const QUICK_KEYS: usize = 16;
-/// Compares and ranges of either branch that a quick txn may have.
+/// Maximum number of compares, and of ranges per branch, in a txn that is served inline.
 const QUICK_OPS: usize = 4;
 
-/// Keys from which on a range is a list: its records go to the wire as they are, and its pages not into the cache.
+/// Minimum number of keys in a large range. Its stored records are copied into the response without re-encoding, and its leaf pages are not cached.
 const LIST_KEYS: usize = 256;
 
-/// Keys, dead ones too, that are looked at to learn whether a range is quick.
+/// Maximum number of index keys, including deleted ones, to scan when deciding whether a range can be served inline.
 const QUICK_LOOK: usize = 64;
 
-/// `None`: it takes longer.
+/// Converts the result of an inline read, returning `None` if the read is too expensive to finish inline.
 fn at_once<T>(result: Result<T, NotAtOnce>) -> Option<Result<T, Error>> {
     match result {
         Ok(answer) => Some(Ok(answer)),
@@ -75,7 +75,7 @@ pub struct KvHash {
     pub compact_revision: i64,
 }
 
-/// One state of the store.
+/// An immutable state of the store as of one applied raft index.
 #[derive(Clone, Debug)]
 pub struct Applied {
     pub(crate) index: u64,
@@ -107,7 +107,7 @@ impl Applied {
     pub fn revision(&self) -> i64 {
         self.revision
     }
-    /// -1 when nothing was compacted.
+    /// Returns the revision of the last compaction, or -1 if there was none.
     pub fn compact_revision(&self) -> i64 {
         self.compact_revision
     }
@@ -126,11 +126,11 @@ impl Applied {
     pub fn alarms(&self) -> Vec<pb::AlarmMember> {
         self.alarms.iter().map(|&(member_id, alarm)| pb::AlarmMember { member_id, alarm }).collect()
     }
-    /// Members, ascending by id.
+    /// Returns the cluster members in ascending ID order.
     pub fn members(&self) -> Vec<pb::Member> {
         self.members.values().map(Member::to_pb).collect()
     }
-    /// Whether the member was removed, for good.
+    /// Returns whether the member has been permanently removed from the cluster.
     pub fn is_removed(&self, id: u64) -> bool {
         self.removed.contains(&id)
     }
@@ -140,29 +140,29 @@ impl Applied {
     pub fn leases(&self) -> impl Iterator<Item = (i64, &Lease)> {
         self.leases.iter().map(|(id, lease)| (*id, lease))
     }
-    /// A header as of this state.
+    /// Returns a response header with this state's revision and term.
     pub fn header(&self) -> pb::ResponseHeader {
         let (cluster_id, member_id) = self.identity;
         pb::ResponseHeader { cluster_id, member_id, revision: self.revision, raft_term: self.term }
     }
-    /// The page store's image: complete only right after a checkpoint.
+    /// Returns a snapshot of the backend. It excludes unflushed changes, so it matches this state only right after a flush.
     pub fn image(&self) -> bolt::Image {
         self.backend.view.image()
     }
 
-    /// Range at this state (reference/semantics.md 2).
+    /// Executes a Range request against this state.
     pub fn range(&self, r: &pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         self.unhurried_range(r, &|_| true)
     }
 
-    /// The same, at the pace of others, and for as long as somebody waits.
+    /// Like `range`, but calls `cancel_check` periodically so that the read can be throttled or canceled.
     pub fn unhurried_range(&self, r: &pb::RangeRequest, patience: Patience<'_>) -> Result<pb::RangeResponse, Error> {
         let mut response = self.range_from(&self.unhurried(patience), r)?;
         response.header = Some(self.header());
         Ok(response)
     }
 
-    /// The same, encoded if it is large.
+    /// Like `range_throttled`, but returns a large response already encoded as protobuf.
     pub fn range_for_the_wire(&self, r: &pb::RangeRequest, patience: Patience<'_>) -> Result<Ranged, Error> {
         let (records, at) = (self.unhurried(patience), self.readable(r.revision)?);
         let (mut part, found) = find(&self.keys, &records, r, at);
@@ -176,7 +176,7 @@ impl Applied {
         let mut passing = self.backend.passing()?;
         for (rev, place) in as_written(&records, found) {
             let record = passing.put_record(rev)?.ok_or_else(|| not_stored(rev))?;
-            // What can't be read is not handed on.
+            // Decode the record only to validate it, so that corrupted data is not sent to the client.
             decode_kv(&record)?;
             encoder.pair(place, record.len(), |block| block.extend_from_slice(&record));
             if !patience(record.len()) {
@@ -186,15 +186,14 @@ impl Applied {
         Ok(Ranged::Large(encoder.finish()))
     }
 
-    /// Drops it at a `pace`. Who has looked at a state for long is the last to hold all that was changed meanwhile: after a list of
-    /// 100,000 keys beside 8,000 puts a second that takes 4 ms to free.
+    /// Drops this state incrementally, calling `yield_hook` between steps. A long-running reader is the last owner of all tree nodes replaced in the meantime. After a 100,000-key range at 8,000 puts per second, freeing them takes 4 ms.
     pub fn let_go(self: Arc<Self>, pace: Pace<'_>) {
-        /// What freeing a leaf counts as: some µs.
+        /// Cost reported to the yield hook for freeing one leaf, which takes a few microseconds.
         const LEAF_BYTES: usize = 4 << 10;
         let Some(Applied { keys, backend: Backend { active, frozen, view }, .. }) = Arc::into_inner(self) else {
             return;
         };
-        // First: the page store's free pages wait for it.
+        // Drop the view first, because it keeps the backend from reusing freed pages.
         drop(view);
         let step = || pace(LEAF_BYTES);
         keys.dismantle(&step);
@@ -206,7 +205,7 @@ impl Applied {
         Unhurried { backend: &self.backend, patience }
     }
 
-    /// The same if it takes only microseconds: few keys, little data, no waiting for the device. Else `None`.
+    /// Executes a Range request if it takes only microseconds: few keys, little data and no blocking disk reads. Otherwise returns `None`.
     pub fn quick_range(&self, r: &pb::RangeRequest) -> Option<Result<pb::RangeResponse, Error>> {
         if !self.is_small(r) {
             return None;
@@ -230,7 +229,7 @@ impl Applied {
             return true;
         }
         let limit = limit(r).filter(|_| plain).unwrap_or(usize::MAX);
-        // One live key beyond the limit is looked for: that is how `more` is known.
+        // Scan one live key beyond the limit, which is needed to set `more`.
         let mut wanted = limit.saturating_add(1);
         for (looked, (_, history)) in self.keys.all(span).enumerate() {
             if looked == QUICK_LOOK {
@@ -244,13 +243,13 @@ impl Applied {
         limit <= QUICK_KEYS || self.keys.count(span) <= QUICK_KEYS
     }
 
-    /// Range without a header.
+    /// Executes a Range request without setting the response header.
     fn range_from<R: Records>(&self, records: &R, r: &pb::RangeRequest) -> Result<pb::RangeResponse, R::Error> {
         let at = self.readable(r.revision)?;
         range(&self.keys, records, r, at, at >= self.revision)
     }
 
-    /// The revision that a range reads at.
+    /// Resolves the requested revision, where 0 or less means the current one. Fails if it is compacted or in the future.
     fn readable(&self, asked: i64) -> Result<i64, Error> {
         if asked > self.revision {
             return Err(api::Error::FutureRev.into());
@@ -262,17 +261,17 @@ impl Applied {
         Ok(at)
     }
 
-    /// A read-only txn (semantics 5.10).
+    /// Executes a read-only txn against this state.
     pub fn read_txn(&self, r: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         self.unhurried_read_txn(r, &|_| true)
     }
 
-    /// The same, at the pace of others.
+    /// Like `read_txn`, but calls `cancel_check` periodically so that the txn can be throttled or canceled.
     pub fn unhurried_read_txn(&self, r: &pb::TxnRequest, patience: Patience<'_>) -> Result<pb::TxnResponse, Error> {
         self.read_txn_from(&self.unhurried(patience), r)
     }
 
-    /// The same if it takes only microseconds, as [`Applied::quick_range`].
+    /// Executes a read-only txn if it takes only microseconds, like `try_range_inline`. Otherwise returns `None`.
     pub fn quick_read_txn(&self, r: &pb::TxnRequest) -> Option<Result<pb::TxnResponse, Error>> {
         let small = |op: &pb::RequestOp| match &op.request {
             Some(pb::request_op::Request::RequestRange(range)) => self.is_small(range),
@@ -297,7 +296,7 @@ impl Applied {
         let mut responses = Vec::with_capacity(ops.len());
         for op in ops {
             let Some(pb::request_op::Request::RequestRange(r)) = &op.request else {
-                return Err(Error::Fatal("a read-only txn holds a write".into()).into());
+                return Err(Error::Fatal("a read-only txn contains a write".into()).into());
             };
             let mut range = self.range_from(records, r)?;
             range.header = Some(pb::ResponseHeader { revision: self.revision, ..Default::default() });
@@ -323,20 +322,19 @@ impl Applied {
         if request.revision <= 0 {
             request.revision = self.revision;
         }
-        // Without an order, but by another target than keys, it is sorted all the same. Go's chunks lose pairs then: each goes
-        // on behind the last key of the one before.
+        // A sort target other than the key sorts the result even without a sort order, so return everything in one chunk. Go etcd loses pairs in this case, because each chunk resumes after the last key of the previous one.
         let chunk = if r.sort_target == 0 { 10 } else { PAIRS_MAX };
         Ok(RangeStream { header: self.header(), request, sent: 0, chunk, max: max_request_bytes, done: false })
     }
 
-    /// The hashes of the last compactions, ten at most.
+    /// Returns the hashes of the most recent compactions, at most ten.
     pub fn compaction_hashes(&self) -> &[KvHash] {
         &self.hashes
     }
 
-    /// HashKV, equal to Go's (semantics 10.4).
+    /// Computes HashKV at `revision`. The result is identical to Go etcd's.
     pub fn hash_kv(&self, revision: i64, pace: Pace<'_>) -> Result<KvHash, Error> {
-        // As Go: a stored hash first, also that of a compaction at 0; negative revisions hash nothing.
+        // Like Go etcd, prefer a stored compaction hash, even for revision 0. A negative revision hashes no records.
         if let Some(stored) = self.hashes.iter().find(|h| h.revision == revision) {
             return Ok(*stored);
         }
@@ -365,7 +363,7 @@ impl Applied {
         Ok(hasher.finish())
     }
 
-    /// The CRC of every bucket (semantics 10.3).
+    /// Computes the CRC-32C of all buckets for the Hash RPC.
     pub fn hash(&self, pace: Pace<'_>) -> Result<u32, Error> {
         use crate::schema;
         let mut crc = 0;
@@ -395,7 +393,7 @@ impl Applied {
 
 pub(crate) fn decode_kv(bytes: &Bytes) -> Result<KeyValue, Error> {
     KeyValue::decode(bytes.clone())
-        .map_err(|e| Error::Fatal(format!("bucket key holds a value that can't be read: {e}")))
+        .map_err(|e| Error::Fatal(format!("cannot decode a value in the key bucket: {e}")))
 }
 
 fn key_of(bytes: &Bytes) -> Result<Bytes, Error> {
@@ -406,10 +404,9 @@ fn load<R: Records>(records: &R, item: &Item) -> Result<KeyValue, R::Error> {
     load_at(records, item.rev)
 }
 
-/// To be called for each small step, such as a look at a key. Finding, sorting and making room for 100,000 keys takes 15 ms, for which
-/// calls that want the same processor must not wait.
+/// Returns a closure to call for each small step, such as visiting a key, which periodically invokes the yield hook. Finding, sorting and allocating for 100,000 keys takes 15 ms, too long to block other requests on the same CPU.
 fn steps<R: Records>(records: &R) -> impl FnMut() {
-    /// Steps that are told of at once, and what they count as: some 10 µs.
+    /// Number of steps between yields, and the cost in bytes reported for them. They take about 10 µs.
     const STEPS: u32 = 256;
     const BYTES: usize = 8 << 10;
     let mut steps = 0;
@@ -421,11 +418,10 @@ fn steps<R: Records>(records: &R) -> impl FnMut() {
     }
 }
 
-/// Keys of a range, and what the index knows of each.
+/// The keys of a range with their index entries.
 type Found<'a> = Vec<(&'a [u8], Item)>;
 
-/// Revisions with their places, in the order in which they were written, which is that of their pages: so each page is read once. In
-/// the order of keys a list of 100,000 small values would read a page for each of them.
+/// Returns each key's revision and position in the response, sorted by revision. The backend is ordered by revision, so each page is then read once. Reading in key order could load a page per key.
 fn as_written<R: Records>(records: &R, found: Found<'_>) -> Vec<(Rev, usize)> {
     let mut step = steps(records);
     let mut order: Vec<_> = found.iter().map(|(_, item)| item.rev).zip(0..).inspect(|_| step()).collect();
@@ -454,7 +450,7 @@ fn not_stored(rev: Rev) -> Error {
     Error::Fatal(format!("revision {}_{} is in the index but not in the store", rev.main, rev.sub))
 }
 
-/// HashKV's running sum and its rules.
+/// Computes HashKV incrementally, following Go etcd's rules for which revisions to include.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct KvHasher {
     crc: u32,
@@ -491,7 +487,7 @@ impl KvHasher {
     }
 }
 
-/// The range itself.
+/// Executes a range at revision `at`, including the total count. `newest` must be true only if `at` is the current revision.
 pub(crate) fn range<R: Records>(
     keys: &KeyIndex,
     records: &R,
@@ -504,7 +500,7 @@ pub(crate) fn range<R: Records>(
     Ok(part.response)
 }
 
-/// Whether keys are asked for in the order in which they are found (Go: `IsDefaultOrdering`).
+/// Returns whether the request uses the default sort order (`IsDefaultOrdering` in Go etcd).
 fn is_default_order(r: &pb::RangeRequest) -> bool {
     r.sort_order == 0 || r.sort_order == 1 && r.sort_target == 0
 }
@@ -517,15 +513,15 @@ fn limit(r: &pb::RangeRequest) -> Option<usize> {
     usize::try_from(r.limit).ok().filter(|limit| *limit > 0)
 }
 
-/// What a range answers.
+/// A range response whose `count` may be incomplete.
 struct Part {
     response: pb::RangeResponse,
-    /// Else `count` is only that of the keys that were looked at.
+    /// Whether `count` covers the whole range. Otherwise it covers only the keys visited.
     counted: bool,
 }
 
 impl Part {
-    /// Counts all keys of the range, whatever its limit. Below the newest revision each of them is looked at.
+    /// Sets `count` to the number of keys in the range, ignoring the limit. At a past revision, this visits every key.
     fn count_all(&mut self, keys: &KeyIndex, r: &pb::RangeRequest, at: i64, newest: bool) {
         let span = Span { key: &r.key, end: &r.range_end };
         if !self.counted {
@@ -534,14 +530,14 @@ impl Part {
     }
 }
 
-/// The range, counted only when it was gone through to its end.
+/// Executes a range. The count is complete only if the scan reached the end of the range.
 fn part<R: Records>(keys: &KeyIndex, records: &R, r: &pb::RangeRequest, at: i64) -> Result<Part, R::Error> {
     let (mut part, found) = find(keys, records, r, at);
     fill(&mut part.response, records, r, found)?;
     Ok(part)
 }
 
-/// What the index says of a range. Its keys are in their order and cut to the limit, unless values decide that.
+/// Looks up a range in the key index. The keys are sorted and truncated to the limit, unless the request sorts by value.
 fn find<'a, R: Records>(keys: &'a KeyIndex, records: &R, r: &'a pb::RangeRequest, at: i64) -> (Part, Found<'a>) {
     let span = Span { key: &r.key, end: &r.range_end };
     let mut response = pb::RangeResponse::default();
@@ -551,7 +547,7 @@ fn find<'a, R: Records>(keys: &'a KeyIndex, records: &R, r: &'a pb::RangeRequest
     let limit = limit(r);
     let filters = [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision];
     let filtered = filters.iter().any(|f| *f != 0);
-    // Without order and filters only the first limit + 1 keys take part, even in a sort by another target.
+    // With the default order and no filters, only the first `limit + 1` keys are fetched, even if the sort target is not the key.
     let fetch = match limit {
         Some(limit) if is_default_order(r) && !filtered => limit + 1,
         _ => usize::MAX,
@@ -565,7 +561,7 @@ fn find<'a, R: Records>(keys: &'a KeyIndex, records: &R, r: &'a pb::RangeRequest
     let mut live = keys.live(span, at).take(fetch).inspect(|_| step());
     let mut found: Found<'_> = live.by_ref().take(LIST_KEYS).collect();
     if found.len() == LIST_KEYS {
-        // Doubling would move megabytes in one go, which gives way to nobody.
+        // Reserve once, because growing the vector would copy megabytes without yielding.
         found.reserve_exact(keys.count(span).min(fetch).saturating_sub(LIST_KEYS));
         found.extend(live);
     }
@@ -593,7 +589,7 @@ fn find<'a, R: Records>(keys: &'a KeyIndex, records: &R, r: &'a pb::RangeRequest
     (Part { response, counted }, found)
 }
 
-/// Gives a response the pairs of what was found.
+/// Loads the key-value pairs for `found` into the response.
 fn fill<R: Records>(
     response: &mut pb::RangeResponse,
     records: &R,
@@ -625,7 +621,7 @@ fn fill<R: Records>(
     Ok(())
 }
 
-/// A range inside a txn is checked before any write (semantics 5.8): a negative revision is as good as compacted.
+/// Checks the revision of a range inside a txn, before any write is applied. A negative revision below the compaction revision counts as compacted.
 pub(crate) fn check_txn_range(r: &pb::RangeRequest, revision: i64, compacted: i64) -> Result<(), Error> {
     if r.revision > revision {
         return Err(api::Error::FutureRev.into());
@@ -636,7 +632,7 @@ pub(crate) fn check_txn_range(r: &pb::RangeRequest, revision: i64, compacted: i6
     }
 }
 
-/// Whether all compares hold (semantics 5.1–5.4).
+/// Returns whether all compares of a txn succeed at revision `at`.
 pub(crate) fn compare_all<R: Records>(
     keys: &KeyIndex,
     records: &R,
@@ -645,7 +641,7 @@ pub(crate) fn compare_all<R: Records>(
 ) -> Result<bool, R::Error> {
     for c in compares {
         let span = Span { key: &c.key, end: &c.range_end };
-        // All else is in the index: nobody's write waits for a device to learn a revision.
+        // Only value and lease compares need the record. The other targets are in the index, so they never block a write on a disk read.
         let reads =
             [pb::compare::CompareTarget::Value as i32, pb::compare::CompareTarget::Lease as i32].contains(&c.target);
         let mut any = false;
@@ -698,7 +694,7 @@ fn compare_one(c: &pb::Compare, kv: &KeyValue) -> bool {
     }
 }
 
-/// More pairs than a store can have.
+/// A limit larger than the number of keys in any store.
 const PAIRS_MAX: i64 = 1 << 40;
 
 /// A cursor that returns a range in chunks, all at one revision.
@@ -709,7 +705,7 @@ const PAIRS_MAX: i64 = 1 << 40;
 pub struct RangeStream {
     /// The header of the state that created the cursor; it is sent with the last chunk.
     header: pb::ResponseHeader,
-    /// The rest of the range.
+    /// The request for the part of the range that has not been returned yet.
     request: pb::RangeRequest,
     /// Keys returned so far.
     sent: i64,
@@ -741,8 +737,7 @@ impl RangeStream {
         self.read(applied, &applied.unhurried(&never_cancel), &self.next_request()).map(Some)
     }
 
-    /// Returns the next chunk if it can be read under the limits of [`Applied::quick_range`]. Otherwise returns `None` and
-    /// leaves the cursor unchanged.
+    /// Returns the next chunk if it can be read under the limits of `Applied::try_range_inline`. Otherwise returns `None` and leaves the cursor unchanged.
     pub fn quick_chunk(&mut self, applied: &Applied) -> Option<Result<pb::RangeResponse, Error>> {
         let r = self.next_request();
         if self.done || !applied.is_small(&r) {
@@ -769,7 +764,7 @@ impl RangeStream {
         if exhausted {
             self.done = true;
             part.response.header = Some(self.header);
-            // Only here, as Go: counting with every chunk would go through the whole range as often.
+            // Like Go etcd, count only for the last chunk, because each count can scan the whole range.
             part.count_all(&applied.keys, r, at, at >= applied.revision);
             part.response.count += self.sent - part.response.kvs.len() as i64;
             return Ok(part.response);
@@ -829,7 +824,7 @@ impl History for Applied {
         }
         let key = Bytes::copy_from_slice(key);
         match self.keys.get(&key).and_then(|h| h.at(revision)) {
-            // Who catches up asks for each old value once: they stay out of the page cache.
+            // An unsynced watcher reads each old value only once, so keep these pages out of the cache.
             Some(item) if item.version > 0 => {
                 let record = self.backend.passing()?.put_record(item.rev)?;
                 Ok(Some(Arc::new(decode_kv(&record.ok_or_else(|| not_stored(item.rev))?)?)))

@@ -1,4 +1,4 @@
-//! What a committed entry does (reference/semantics.md; raft-compat.md sections 3 and 4).
+//! Applies committed raft entries to the store, with the semantics of Go etcd's `server/etcdserver/apply` package.
 
 use crate::applied::{Lease, check_txn_range, compare_all, load_at, range};
 use crate::auth::{Claim, Wish};
@@ -19,15 +19,14 @@ use pb::response_op::Response as Answer;
 use prost::Message as _;
 use std::sync::Arc;
 
-/// Longest lease, seconds (etcd `MaxLeaseTTL`).
+/// Maximum lease TTL in seconds (`MaxLeaseTTL` in Go etcd).
 const LEASE_TTL_MAX: i64 = 9_000_000_000;
-/// Previous values that an entry looks up for watchers, bytes, with what finding them costs: a millisecond's worth, some 500 small
-/// ones. Watchers read the others from history, on threads of their own.
+/// Per-entry budget for looking up previous values for watchers, in bytes including lookup overhead. It allows about 500 small values, or 1 ms. Watch sync reads any others from history on another thread.
 const PREV_BYTES: usize = 1 << 20;
-/// Keys that are deleted in the time of one that is read before, if that takes the device.
+/// Cost of deleting a key whose previous value may have to be read from disk, relative to a plain delete.
 const READS_WEIGH: usize = 16;
 
-/// The answer of an entry's request, header filled.
+/// The response to an applied request, with its header set.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reply {
     Put(pb::PutResponse),
@@ -42,7 +41,7 @@ pub enum Reply {
     LeaseRevoke(pb::LeaseRevokeResponse),
     LeaseCheckpoint,
     Alarm(pb::AlarmResponse),
-    /// `auth_revision`: of the users and roles that the token rests on.
+    /// A successful login. `auth_revision` is the auth revision at which the token was issued.
     Authenticate {
         response: pb::AuthenticateResponse,
         auth_revision: u64,
@@ -69,7 +68,7 @@ pub enum Reply {
     Empty,
 }
 
-/// What an entry means for other rooms.
+/// A side effect of an applied entry that components outside the store must handle.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     LeaseGranted {
@@ -84,57 +83,57 @@ pub enum Effect {
         remaining: i64,
     },
     AlarmsChanged,
-    /// From now on the token stands for the user, where tokens are kept.
+    /// A token was issued to `user` and must be added to the simple token table, if one is in use.
     TokenAssigned {
         user: String,
         token: String,
         auth_revision: u64,
     },
-    /// The user was deleted, or has another password: his tokens are no longer good.
+    /// The user was deleted or changed password, so all of the user's tokens are invalid.
     TokensOfUserDropped {
         user: String,
     },
-    /// Authentication was disabled: no token is good any longer.
+    /// Authentication was disabled, so all tokens are invalid.
     TokensDropped,
     ClusterVersionChanged {
         from: Option<String>,
         to: String,
     },
-    /// The first entry of a leader's term; also what stands for a change of membership that a leader did not let into its log.
+    /// An empty entry was applied. Raft appends one at the start of a leader's term, and in place of a rejected conf change.
     EmptyEntry {
         term: u64,
     },
 }
 
-/// An applied entry.
+/// The result of applying a normal entry.
 #[derive(Debug)]
 pub struct Applying {
-    /// Keys that the last step of a deletion deleted.
+    /// Number of keys deleted in the final step of a DeleteRange or LeaseRevoke.
     pub deleted: usize,
-    /// Who waits.
+    /// ID of the request, used to find the waiting client. `None` for empty and already applied entries.
     pub request_id: Option<u64>,
     pub reply: Result<Reply, api::Error>,
     pub effects: Vec<Effect>,
 }
 
-/// An applied conf change.
+/// The result of applying a conf change entry.
 #[derive(Debug)]
 pub struct ApplyingConf {
     pub request_id: u64,
-    /// For raft; `None` when raft has it already. Node 0 when refused.
+    /// The change to pass to raft, or `None` if it was already applied. The node ID is 0 if the change was rejected.
     pub change: Option<ConfChange>,
     pub reply: Result<(), api::Error>,
 }
 
-/// Keys that one request deletes: a million take seconds, and heartbeats don't wait so long.
+/// Progress of a DeleteRange or LeaseRevoke. It runs in steps, because deleting a million keys takes seconds and would delay heartbeats.
 #[derive(Debug)]
 struct Deletion {
     keys: std::vec::IntoIter<Bytes>,
     prev_kv: bool,
     response: pb::DeleteRangeResponse,
-    /// That they hang on, and that goes with them.
+    /// For a LeaseRevoke, the lease to remove once its keys are deleted.
     lease: Option<i64>,
-    /// Of the transaction, as far as it has come.
+    /// Next sub-revision of the write transaction.
     sub: i64,
     events: Vec<Event>,
     prev_left: usize,
@@ -147,19 +146,19 @@ impl Deletion {
         Deletion { keys, prev_kv, response, lease: None, sub: 0, events: Vec::new(), prev_left: PREV_BYTES }
     }
 
-    /// Keys of one step. For an answer a device may have to be waited for, at each of them.
+    /// Returns the number of keys to delete per step. Steps are smaller with `prev_kv`, because each key may need a disk read.
     fn step(&self, keys_max: usize) -> usize {
         if self.prev_kv { keys_max.div_ceil(READS_WEIGH) } else { keys_max }
     }
 }
 
-/// What an entry's request came to.
+/// Result of dispatching a request: a response, or a deletion that still has to run.
 enum Doing {
     Done(Box<Reply>),
     Deletes(Deletion),
 }
 
-/// An entry that is half applied.
+/// An entry whose deletion is being applied in steps and has not finished.
 #[derive(Debug)]
 pub(crate) struct Half {
     deletion: Deletion,
@@ -170,19 +169,19 @@ pub(crate) struct Half {
 }
 
 impl Half {
-    /// Whether it has changed nothing yet.
+    /// Returns whether no key has been deleted yet.
     pub fn is_untouched(&self) -> bool {
         self.deletion.sub == 0
     }
 }
 
-/// A write transaction: one main revision, sub-revisions in order, all or nothing.
+/// An atomic MVCC write transaction. Its changes share one main revision and get consecutive sub-revisions.
 struct Writing<'a> {
     store: &'a mut Store,
     main: i64,
     sub: i64,
     events: Vec<Event>,
-    /// Bytes of previous values that may still be looked up for watchers.
+    /// Remaining budget for looking up previous values for watchers, in bytes.
     prev_left: usize,
 }
 
@@ -190,25 +189,25 @@ impl Store {
     /// Applies a normal entry.
     ///
     /// # Errors
-    /// `Fatal`: the entry can't be understood or the page store failed; the member must stop.
+    /// Returns `Fatal` if the entry is invalid or the backend fails. The member must then stop.
     pub fn apply(&mut self, entry: &Entry) -> Result<Applying, Error> {
         let applied = self.begin(entry, usize::MAX, |_| true)?;
-        Ok(applied.expect("there are no more keys than that"))
+        Ok(applied.expect("a deletion without a key limit finishes in one step"))
     }
 
-    /// The same in steps that delete so many keys at most; `None`: [`Store::go_on`] does the next. Before the first the state may be
-    /// published; else nothing may be done with the store until the last. Not every answer is awaited: `is_awaited` is asked with the request's id. Nobody reads keys for
-    /// an answer that nobody gets: followers and restarts would, for each transaction that has ranges (Go leaves them out, too).
+    /// Like [`Store::apply`], but deletes at most `keys_max` keys per step. Returns `None` if the entry is unfinished; call `resume_apply` until it returns a result. The state may be published before the first `resume_apply` call. Otherwise the store must not be used until the entry is finished.
+    ///
+    /// `is_awaited` receives the request ID and returns whether a client is waiting on this member. If not, as on followers and during replay, reads that only fill the response are skipped. Go etcd also skips such ranges.
     ///
     /// # Errors
-    /// As [`Store::apply`].
+    /// Same as [`Store::apply`].
     pub fn begin(
         &mut self,
         entry: &Entry,
         keys_max: usize,
         is_awaited: impl FnOnce(u64) -> bool,
     ) -> Result<Option<Applying>, Error> {
-        assert!(self.half.is_none(), "an entry is half applied");
+        assert!(self.half.is_none(), "the previous entry is still partially applied");
         let old = entry.index <= self.s.index;
         if entry.data.is_empty() {
             self.advance(entry, old);
@@ -231,7 +230,7 @@ impl Store {
                 let (index, term) = (entry.index, entry.term);
                 self.half = Some(Half { deletion, index, term, request_id: id, kind });
                 if is_long {
-                    // What was done before it can be published first.
+                    // Return before deleting anything, so that the caller can publish the earlier entries first.
                     self.s.term = before;
                     return Ok(None);
                 }
@@ -250,20 +249,20 @@ impl Store {
         Ok(Some(Applying { deleted: 0, request_id: Some(id), reply, effects }))
     }
 
-    /// Whether an entry is half applied.
+    /// Returns whether an entry is partially applied.
     pub fn is_half_way(&self) -> bool {
         self.half.is_some()
     }
 
-    /// The next step of an entry that is half applied.
+    /// Runs the next step of a partially applied entry. Returns `None` if more steps remain.
     ///
     /// # Errors
-    /// As [`Store::apply`].
+    /// Same as [`Store::apply`].
     ///
     /// # Panics
-    /// If there is none.
+    /// Panics if no entry is partially applied.
     pub fn go_on(&mut self, keys_max: usize) -> Result<Option<Applying>, Error> {
-        let mut half = self.half.take().expect("an entry is half applied");
+        let mut half = self.half.take().expect("resume_apply requires a partially applied entry");
         let before = half.deletion.keys.len();
         self.s.term = half.term;
         if !self.delete_some(&mut half.deletion, keys_max)? {
@@ -285,22 +284,22 @@ impl Store {
         }
     }
 
-    /// Members as of the newest applied entry, ascending by id.
+    /// Returns the members as of the last applied entry, in ascending ID order.
     pub fn members(&self) -> Vec<pb::Member> {
         self.s.members()
     }
 
-    /// Whether the member was removed, as of the newest applied entry.
+    /// Returns whether the member was removed, as of the last applied entry.
     pub fn is_removed(&self, id: u64) -> bool {
         self.s.is_removed(id)
     }
 
-    /// Whether any member raised this alarm, as of the newest applied entry.
+    /// Returns whether this alarm is active for any member, as of the last applied entry.
     pub fn alarmed(&self, kind: pb::AlarmType) -> bool {
         self.s.alarms.iter().any(|(_, k)| *k == kind as i32)
     }
 
-    /// In Go's order: root's requests, alarms, permissions, the quota.
+    /// Checks and executes a request. The checks run in Go etcd's order: admin permission, alarms, key permissions, quota.
     fn dispatch(&mut self, r: pb::InternalRaftRequest, index: u64, effects: &mut Vec<Effect>) -> Result<Doing, Error> {
         let claim = Claim::of(r.header.as_ref());
         if crate::auth::needs_admin(&r) {
@@ -331,11 +330,11 @@ impl Store {
             return self.lease_revoke(r.id).map(Doing::Deletes);
         }
         let reply = self.dispatch_store(r, &claim, index, effects)?;
-        // As upstream: over the quota at apply, the write stands and the client is told.
+        // As in Go etcd, a write that exceeds the quota at apply time takes effect, but the client receives `NoSpace`.
         if within { Ok(Doing::Done(Box::new(reply))) } else { Err(api::Error::NoSpace.into()) }
     }
 
-    /// What requests of keys and leases need; others are open at apply, or were checked before.
+    /// Checks permissions for KV requests and LeaseRevoke. Other requests need none at apply time or were checked earlier.
     fn check_permission(&self, r: &pb::InternalRaftRequest, claim: &Claim) -> Result<(), api::Error> {
         if let Some(r) = &r.range {
             return self.s.check_range(claim, r);
@@ -405,7 +404,7 @@ impl Store {
         match self.dispatch_auth(r, claim, index, effects) {
             Some(done) => Ok(done?),
             None => {
-                let text = "the log holds a request of a newer etcd, which this release can't apply; run that version";
+                let text = "the raft log contains a request from a newer etcd that this release cannot apply; run the newer version";
                 Err(Error::Fatal(text.into()))
             }
         }
@@ -416,7 +415,7 @@ impl Store {
         Writing { store: self, main, sub: 0, events: Vec::new(), prev_left: PREV_BYTES }
     }
 
-    /// Deletes some of the keys; whether those were the last.
+    /// Deletes the next batch of keys and returns whether the deletion is complete.
     fn delete_some(&mut self, deletion: &mut Deletion, keys_max: usize) -> Result<bool, Error> {
         let step = deletion.step(keys_max);
         let Deletion { keys, prev_kv, response, sub, events, prev_left, .. } = deletion;
@@ -432,7 +431,7 @@ impl Store {
         Ok(is_done)
     }
 
-    /// All keys are gone, and with them the lease that they hung on, if that is why.
+    /// Builds the response once all keys are deleted. For a LeaseRevoke, also removes the lease.
     fn deleted(&mut self, deletion: Deletion, effects: &mut Vec<Effect>) -> Reply {
         let header = Some(self.s.header());
         let Some(id) = deletion.lease else {
@@ -478,7 +477,7 @@ impl Store {
     }
 
     fn txn(&mut self, r: &pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
-        // All compares of the chosen path, then all checks, then all effects: nothing or everything.
+        // Evaluate all compares and validate all operations before the first write, so that the txn is atomic.
         let path = self.choose(r)?;
         self.check_ops(r, &path, &mut Spans::default())?;
         self.counts.txns += u64::from(path.ops(r).len() > 1);
@@ -499,8 +498,7 @@ impl Store {
         Ok(Path { succeeded, nested: nested.collect::<Result<_, _>>()? })
     }
 
-    /// `gone`: deletes of this transaction so far. Go's check forgets them and its apply then panics on a put that is
-    /// to keep the value of a key which is no longer there, on every member; here the whole transaction is refused.
+    /// Validates the operations on the chosen txn path. `deleted` accumulates the ranges that the txn has deleted so far. A put with `ignore_value` or `ignore_lease` on such a key rejects the whole txn. Go etcd misses this case and panics on every member.
     fn check_ops(&self, r: &pb::TxnRequest, path: &Path, gone: &mut Spans) -> Result<(), Error> {
         let mut nested = path.nested.iter();
         for op in path.ops(r) {
@@ -604,7 +602,7 @@ impl Store {
                 effects.push(Effect::AlarmsChanged);
                 vec![it]
             }
-            // An unknown action crashes upstream; an empty answer is safer.
+            // Go etcd crashes on an unknown action. Return an empty response instead.
             _ => Vec::new(),
         };
         let alarms = found.into_iter().map(|(member_id, alarm)| pb::AlarmMember { member_id, alarm }).collect();
@@ -614,7 +612,7 @@ impl Store {
     fn save_alarm(&mut self, (member_id, alarm): (u64, i32), on: bool) {
         let key = pb::AlarmMember { member_id, alarm }.encode_to_vec();
         self.set(schema::ALARM, &key, on.then(Bytes::new));
-        // These are the lines of Go etcd 3.5. Later releases log nothing when an alarm changes.
+        // The messages match Go etcd 3.5. Later releases log nothing when an alarm changes.
         let alarm = pb::AlarmType::try_from(alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name());
         tracing::warn!(alarm, from = format!("{member_id:x}"), "alarm {}", if on { "raised" } else { "disarmed" });
     }
@@ -634,13 +632,13 @@ impl Store {
         self.set(schema::MEMBERS, format!("{id:x}").as_bytes(), Some(json.into()));
     }
 
-    /// Applies a conf change's effect on the members (raft-compat.md 3.2).
+    /// Validates a conf change and applies it to the cluster membership.
     ///
     /// # Errors
-    /// `Fatal` when its context can't be read.
+    /// Returns `Fatal` if the change or its context cannot be decoded.
     pub fn apply_conf_change(&mut self, entry: &Entry) -> Result<ApplyingConf, Error> {
         let fatal =
-            |e: &dyn std::fmt::Display| Error::Fatal(format!("log entry {} holds a bad conf change: {e}", entry.index));
+            |e: &dyn std::fmt::Display| Error::Fatal(format!("log entry {} contains an invalid conf change: {e}", entry.index));
         let mut change = ConfChange::decode(entry.data.clone()).map_err(|e| fatal(&e))?;
         let request_id = change.id;
         if entry.index <= self.s.index {
@@ -684,7 +682,7 @@ impl Store {
             ConfChangeKind::UpdateNode | ConfChangeKind::RemoveNode if known.is_none() => {
                 Err(api::Error::MemberNotFound)
             }
-            // Consensus can't go on without voters: Go's members panic at such an entry.
+            // Reject removing the last voter, because raft needs at least one. Go etcd panics on such an entry.
             ConfChangeKind::RemoveNode if self.s.conf_state.voters == [id] => Err(api::Error::MemberNotEnoughStarted),
             _ if taken => Err(api::Error::PeerURLExist),
             ConfChangeKind::AddLearnerNode if self.learners() >= self.options.max_learners => {
@@ -732,7 +730,7 @@ impl Store {
     }
 }
 
-/// Which branch a txn takes, and the same for its nested txns in order.
+/// The branch that a txn takes, and the branches of its nested txns in order.
 struct Path {
     succeeded: bool,
     nested: Vec<Path>,
@@ -758,8 +756,7 @@ impl Writing<'_> {
         }
     }
 
-    /// What a live key holds, for the answer or for the write itself (`needed`), else for watchers: only if no device has to be
-    /// waited for, since everybody's writes wait here.
+    /// Returns the key's value before this write. It is always read if the response or the write requires it (`needed`). For watchers alone, it is read only from memory, because a disk read here would stall all writes.
     fn old(&mut self, key: &Bytes, needed: bool) -> Result<Option<KeyValue>, Error> {
         if needed || !self.store.capture_prev {
             return if needed { self.current(key) } else { Ok(None) };
@@ -798,8 +795,7 @@ impl Writing<'_> {
         Ok(pb::PutResponse { header: None, prev_kv: old.filter(|_| is_shown) })
     }
 
-    /// What a watcher is told the key held before: its value one revision ago, also when this transaction has changed
-    /// the key already.
+    /// Returns the `prev_kv` for a watch event: the key's value at the previous main revision, even if this transaction has already changed the key.
     fn prev(&self, old: Option<&KeyValue>) -> Result<Prev, Error> {
         if failpoint::mutant!("prevValueStale") {
             return Ok(Prev::None);
@@ -822,7 +818,7 @@ impl Writing<'_> {
         Ok(response)
     }
 
-    /// Deletes a live key. Answers what it held if that is asked for: else nothing waits for the disk.
+    /// Deletes the key if it exists. Returns its old value if `prev_kv` is set; otherwise avoids blocking on the disk.
     fn delete(&mut self, key: &Bytes, prev_kv: bool) -> Result<Option<KeyValue>, Error> {
         if self.store.s.keys.get(key).is_none_or(|h| h.last.version == 0) {
             return Ok(None);
@@ -866,7 +862,7 @@ impl Writing<'_> {
         Ok(pb::TxnResponse { header: None, succeeded: path.succeeded, responses })
     }
 
-    /// Inside a txn an operation's header has the revision that the txn has come to.
+    /// Returns the header for an operation inside a txn, which carries the revision that the txn has reached so far.
     fn header(&self) -> pb::ResponseHeader {
         pb::ResponseHeader { revision: self.revision(), ..Default::default() }
     }

@@ -1,8 +1,6 @@
-//! Which lease a key hangs on, in memory: a put or a delete has to know, and the key's old value, which says so too, may be
-//! far away on the disk (Go's lessor: `itemMap`).
+//! In-memory map from key to lease, like `itemMap` in Go etcd's lessor. Every put and delete needs the key's current lease, and reading it from the old value could require disk I/O.
 //!
-//! Invariant: a key is in `attached` with a lease exactly when it is among that lease's keys. So keys without a lease take
-//! no memory here.
+//! Invariant: `attached` maps a key to a lease if and only if the key is in that lease's key set. Keys without a lease use no memory here.
 
 use crate::applied::Attached;
 use crate::store::Store;
@@ -12,7 +10,7 @@ use crate::verify::broken;
 impl Weigh for i64 {}
 
 impl Store {
-    /// Hangs the key on this lease, and on no other. 0, or a lease that there is not: on none.
+    /// Attaches the key to `lease`, detaching it from any other. If `lease` is 0 or unknown, the key is only detached.
     pub(crate) fn attach(&mut self, key: &[u8], lease: i64) {
         if self.attached.get(key).is_some_and(|before| *before == lease) {
             return;
@@ -26,7 +24,7 @@ impl Store {
         }
     }
 
-    /// Takes the key off its lease, if it has one.
+    /// Detaches the key from its lease, if it has one.
     pub(crate) fn detach(&mut self, key: &[u8]) {
         if let Some(lease) = self.attached.remove(key) {
             self.with_lease(lease, |l| {
@@ -35,7 +33,7 @@ impl Store {
         }
     }
 
-    /// Both ways say the same.
+    /// Checks that the key-to-lease map agrees with the leases' key sets.
     pub(crate) fn verify_attached(&self) -> Result<(), crate::Error> {
         let leases = self.s.leases.iter();
         let held = leases.flat_map(|(id, lease)| lease.keys.iter().map(|(key, _)| (key, *id)));
@@ -43,7 +41,7 @@ impl Store {
         held.sort_unstable();
         match self.attached.iter().map(|(key, id)| (key, *id)).eq(held) {
             true => Ok(()),
-            false => broken("a key is said to hang on another lease than the one that has it".into()),
+            false => broken("the key-to-lease map does not match the leases' key sets".into()),
         }
     }
 }

@@ -1,7 +1,6 @@
-//! Reading through the layers: changes not yet in the page store, changes being written to it, the page store.
+//! Layered reads: first the active overlay of unflushed changes, then the frozen overlay being flushed, then the backend.
 //!
-//! A layer maps revisions to their records, which only a checkpoint's sweep deletes, and other buckets' keys to a value or to
-//! "deleted". A layer is a persistent tree, so a published state costs nothing and is never changed.
+//! An overlay layer maps revisions to records, and keys of the other buckets to a value or a deletion marker. Records are deleted only by a compaction sweep during a flush. Layers are persistent trees, so a published state is cheap to create and never changes.
 
 use crate::Error;
 use crate::index::Rev;
@@ -11,7 +10,7 @@ use bytes::Bytes;
 use std::cell::Cell;
 use std::ops::Bound;
 
-/// A revision's bytes in bucket `key`.
+/// The encoded value of one revision in the `key` bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
     pub tombstone: bool,
@@ -21,18 +20,18 @@ pub struct Record {
 impl Weigh for Record {}
 impl Weigh for Option<Bytes> {}
 
-/// One layer of changes.
+/// An in-memory overlay of changes on top of the backend.
 #[derive(Clone, Debug, Default)]
 pub struct Layer {
     pub revs: Tree<Vec<Rev>, Record>,
     pub other: Tree<Vec<(&'static str, Bytes)>, Option<Bytes>>,
-    /// What the content will take in the page store.
+    /// Number of bytes that the contents will take in the backend.
     content_bytes: usize,
 }
 
-/// Page store bytes of a pair beside key and value (docs: bbolt's leaf element).
+/// Backend overhead per key-value pair, in bytes: the size of a bbolt leaf element.
 const ELEMENT_BYTES: usize = 16;
-/// … of a revision's key.
+/// Size of a revision key, in bytes.
 const REVISION_BYTES: usize = 17;
 
 impl Layer {
@@ -40,8 +39,7 @@ impl Layer {
         self.revs.is_empty() && self.other.is_empty()
     }
 
-    /// Bytes that the page store takes for what the layer holds now: what was replaced or deleted again takes none,
-    /// and a deletion of something stored takes none either.
+    /// Returns the number of bytes that the layer's current contents will take in the backend. Overwritten values and deletions count as zero.
     pub fn content_bytes(&self) -> usize {
         self.content_bytes
     }
@@ -59,7 +57,7 @@ impl Layer {
         self.replace(old, new);
     }
 
-    /// Puts newer changes over these.
+    /// Merges `newer` into this layer, overwriting existing entries.
     pub fn overlay(&mut self, newer: &Layer) {
         newer.revs.iter().for_each(|(rev, record)| self.set_record(*rev, record.clone()));
         newer.other.iter().for_each(|((bucket, key), value)| self.set(bucket, key.clone(), value.clone()));
@@ -74,7 +72,7 @@ fn pair_bytes(key_len: usize, value: Option<&Bytes>) -> usize {
     value.map_or(0, |value| key_len + value.len() + ELEMENT_BYTES)
 }
 
-/// All layers of one state, newest first.
+/// The overlays and the backend view of one state, newest first.
 #[derive(Clone, Debug)]
 pub struct Backend {
     pub active: Layer,
@@ -82,13 +80,14 @@ pub struct Backend {
     pub view: bolt::View,
 }
 
-/// Where the value of a live (put) revision comes from.
+/// A source of the encoded `KeyValue` records written by puts.
 pub trait Records {
     type Error: From<Error>;
 
+    /// Returns the record that the put at `rev` wrote, if it is stored.
     fn put_record(&self, rev: Rev) -> Result<Option<Bytes>, Self::Error>;
 
-    /// Told of work beside the records', as so many bytes; may wait.
+    /// Reports work other than reading records, as an equivalent number of bytes. May block to throttle the caller.
     fn pace(&self, _bytes: usize) {}
 }
 
@@ -103,10 +102,10 @@ impl Records for Backend {
     }
 }
 
-/// Told of so many bytes of work; may wait. `false`: nobody waits for the answer any longer.
+/// Callback that a long read invokes with the number of bytes processed. It may block to throttle the read, and returns `false` if the request was canceled.
 pub type Patience<'a> = &'a (dyn Fn(usize) -> bool + 'a);
 
-/// All records, for those who have time and others who have less.
+/// A record reader for long reads. It may block on the disk, and calls `cancel_check` after each record.
 pub struct Unhurried<'a> {
     pub backend: &'a Backend,
     pub patience: Patience<'a>,
@@ -124,22 +123,22 @@ impl Records for Unhurried<'_> {
     }
 
     fn pace(&self, bytes: usize) {
-        // That nobody waits any longer the next record learns.
+        // Ignore the result, because the next record read detects cancellation.
         (self.patience)(bytes);
     }
 }
 
-/// The records that are in memory, a few of them: for those who have other work waiting.
+/// A record reader for threads that must not block. It reads only from memory, up to a small byte budget.
 pub struct AtOnce<'a> {
     backend: &'a Backend,
-    /// What may still be looked at.
+    /// Remaining read budget, in bytes.
     left: Cell<usize>,
 }
 
-/// Why there is no answer at once.
+/// The reason why an inline read did not complete.
 #[derive(Debug)]
 pub enum NotAtOnce {
-    /// The device would have to be waited for, or it is too much.
+    /// The read needs disk I/O or exceeds the budget.
     Later,
     Failed(Error),
 }
@@ -151,21 +150,21 @@ impl From<Error> for NotAtOnce {
 }
 
 impl<'a> AtOnce<'a> {
-    /// Bytes of records, about 100 µs' worth.
+    /// Default read budget in bytes, about 100 µs of work.
     const BUDGET: usize = 64 << 10;
-    /// What finding a record costs, as bytes: its way through the pages.
+    /// Fixed cost charged for the B+tree lookup of each record, in bytes.
     const FIND: usize = 2 << 10;
 
     pub fn new(backend: &'a Backend) -> AtOnce<'a> {
         AtOnce::within(backend, AtOnce::BUDGET)
     }
 
-    /// With another budget.
+    /// Creates a reader with a budget of `bytes`.
     pub fn within(backend: &'a Backend, bytes: usize) -> AtOnce<'a> {
         AtOnce { backend, left: Cell::new(bytes) }
     }
 
-    /// What is left of the budget, bytes.
+    /// Returns the remaining budget in bytes.
     pub fn left(&self) -> usize {
         self.left.get()
     }
@@ -195,14 +194,14 @@ impl Records for AtOnce<'_> {
     }
 }
 
-/// The records, for who asks for many in ascending order and does not come back.
+/// A reader for one-time reads of many records in ascending revision order. It does not cache leaf pages.
 pub struct Passing<'a> {
     backend: &'a Backend,
     stored: bolt::Passing<'a>,
 }
 
 impl Passing<'_> {
-    /// As [`Records::put_record`].
+    /// Returns the record that the put at `rev` wrote, if it is stored.
     pub fn put_record(&mut self, rev: Rev) -> Result<Option<Bytes>, Error> {
         match self.backend.recent(rev) {
             Some(record) => Ok(Some(record.value.clone())),
@@ -216,7 +215,7 @@ impl Backend {
         Ok(Passing { backend: self, stored: self.view.passing(schema::KEY.as_bytes())? })
     }
 
-    /// A revision that the page store lacks.
+    /// Returns the record of `rev` if it is in an overlay.
     fn recent(&self, rev: Rev) -> Option<&Record> {
         [&self.active, &self.frozen].into_iter().find_map(|layer| layer.revs.get(&rev))
     }
@@ -231,7 +230,7 @@ impl Backend {
         Ok(self.view.get(bucket.as_bytes(), key)?)
     }
 
-    /// All pairs of a bucket other than `key`.
+    /// Returns all pairs of a bucket, including unflushed changes. Not valid for the `key` bucket.
     pub fn pairs(&self, bucket: &'static str) -> Result<Vec<(Bytes, Bytes)>, Error> {
         let stored = self.view.range(bucket.as_bytes(), Bound::Unbounded, Bound::Unbounded)?;
         let mut pairs = stored.collect::<Result<std::collections::BTreeMap<_, _>, _>>()?;
@@ -247,7 +246,7 @@ impl Backend {
         Ok(pairs.into_iter().collect())
     }
 
-    /// Revisions from `from` on, ascending, merged from all layers.
+    /// Iterates over the revisions from `from` onward in ascending order, merging all layers.
     pub fn revisions(&self, from: Rev) -> Result<Revisions<'_>, Error> {
         let start = revision_key(from, false);
         let stored = self.view.range(schema::KEY.as_bytes(), Bound::Included(&start), Bound::Unbounded)?;
@@ -263,15 +262,15 @@ impl Backend {
     }
 }
 
-/// Reads a key of bucket `key`: revision, and whether it is a tombstone.
+/// Parses a key of the `key` bucket into its revision and tombstone flag.
 pub fn revision_of(key: &[u8]) -> Result<(Rev, bool), Error> {
     parse_revision(key)
-        .ok_or_else(|| Error::Fatal(format!("bucket key holds b\"{}\", which is no revision", key.escape_ascii())))
+        .ok_or_else(|| Error::Fatal(format!("the key bucket contains b\"{}\", which is not a valid revision", key.escape_ascii())))
 }
 
 type LayerIter<'a> = crate::tree::Iter<'a, Vec<Rev>, Record>;
 
-/// Revisions in ascending order: revision, tombstone, bytes.
+/// A cursor that yields `(revision, is_tombstone, value)` in ascending revision order.
 pub struct Revisions<'a> {
     stored: bolt::Range,
     layers: [LayerIter<'a>; 2],
@@ -292,7 +291,7 @@ impl Revisions<'_> {
         Ok(())
     }
 
-    /// The next revision.
+    /// Returns the next revision, or `None` at the end.
     pub fn advance(&mut self) -> Result<Option<(Rev, bool, Bytes)>, Error> {
         let heads =
             [self.next[0].map(|(r, _)| *r), self.next[1].map(|(r, _)| *r), self.next_stored.as_ref().map(|s| s.0)];

@@ -1,13 +1,13 @@
-//! What one revision changed: the value that apply publishes and that watchers are served from.
+//! The events of a revision, which the apply thread publishes for delivery to watchers.
 
 use crate::Error;
 use api::pb::mvccpb::KeyValue;
 use std::sync::Arc;
 
-/// A change of one key.
+/// A change to one key.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Event {
-    /// The key got a value. `prev` is what it held before, captured when a watcher asked for it.
+    /// The key was created or updated. `prev` is its previous value, captured only if a watcher requested it.
     Put { kv: Arc<KeyValue>, prev: Prev },
     /// The key was deleted; `kv` holds only key and mod_revision.
     Delete { kv: Arc<KeyValue>, prev: Prev },
@@ -16,9 +16,9 @@ pub enum Event {
 /// The value a key had before a change.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Prev {
-    /// Not looked up: nobody asked when it was applied. Look it up at `mod_revision - 1`.
+    /// The value was not captured at apply time. Look it up at `mod_revision - 1`.
     Unknown,
-    /// There was none, or it was compacted away.
+    /// The key did not exist, or its previous value has been compacted.
     None,
     Some(Arc<KeyValue>),
 }
@@ -45,33 +45,31 @@ pub struct Change {
 }
 
 impl Change {
-    /// Events in their order, by revision.
+    /// Groups events, which must be in revision order, into one `Change` per revision.
     pub fn all_of(events: &[Event], pace: bolt::Pace<'_>) -> Vec<Change> {
         let revisions = events.chunk_by(|a, b| a.kv().mod_revision == b.kv().mod_revision).inspect(|_| pace(0));
         revisions.map(|events| Change { revision: events[0].kv().mod_revision, events: events.into() }).collect()
     }
 }
 
-/// Is shown one event after the other.
+/// Callback that receives events one at a time.
 pub type Visit<'a> = &'a mut dyn FnMut(Event) -> Result<(), Error>;
 
-/// The key's value at a revision, and the changes of past revisions: what catching up needs. Implemented by
-/// `Applied`, and by models in tests.
+/// Read access to past events and values, used to catch up unsynced watchers. Implemented by `Applied` and by test models.
 pub trait History: Send + Sync {
-    /// The newest revision in it.
+    /// Returns the latest revision.
     fn revision(&self) -> i64;
-    /// Revisions up to this one may miss changes; -1 when nothing was compacted.
+    /// Returns the compaction revision, at or below which events may be missing, or -1 if nothing was compacted.
     fn compact_revision(&self) -> i64;
-    /// Shows the events of revisions in `[from, to]` in their order: those of at most `max_revisions`, and of no further revision
-    /// once they took `max_bytes`. Answers the revision up to which the range is covered (`to` when complete).
+    /// Calls `visit` in order for the events of the revisions in `[from, to]`. Stops at a revision boundary after `max_revisions` revisions or once `max_bytes` is exceeded. Returns the last revision covered, which is `to` if the scan is complete.
     ///
     /// # Errors
-    /// The page store's, and those of `visit`.
+    /// Returns errors from the backend and from `visit`.
     fn scan(&self, from: i64, to: i64, max_revisions: usize, max_bytes: usize, visit: Visit<'_>) -> Result<i64, Error>;
-    /// All changes from `from` on, at once.
+    /// Returns all changes from revision `from` onward.
     ///
     /// # Errors
-    /// The page store's.
+    /// Fails if a backend read fails.
     fn changes_since(&self, from: i64) -> Result<Vec<Change>, Error> {
         let mut events = Vec::new();
         self.scan(from, self.revision(), usize::MAX, usize::MAX, &mut |event| {
@@ -80,6 +78,6 @@ pub trait History: Send + Sync {
         })?;
         Ok(Change::all_of(&events, &|_| ()))
     }
-    /// The key's value at `revision` (newest change at or below it); `None` when absent or compacted.
+    /// Returns the key's value as of `revision`, or `None` if the key did not exist or the revision is compacted.
     fn value_at(&self, key: &[u8], revision: i64) -> Result<Option<Arc<KeyValue>>, Error>;
 }

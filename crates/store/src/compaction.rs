@@ -1,14 +1,12 @@
-//! Compaction: first revisions are taken off the index, then their records are swept out of the page store.
+//! Compaction. It first removes old revisions from the key index, then sweeps their records from the backend.
 //!
 //! ```text
-//! apply ─► Index: the store's owner, a few keys a step ─► Records: checkpoints, a stretch of revisions each ─► finished
+//! apply ─► Index phase: a few keys per step ─► Records phase: a range of revisions per flush ─► finished
 //! ```
 //!
-//! The index says what stays ([`Kept`]), so a sweep needs nothing else of the store: its owner neither reads a page for it nor notes
-//! a deletion. Records that wait for their sweep are harmless, since nobody reads below the compacted revision.
+//! The index phase computes the revisions to keep (`KeepSet`), which is all that a sweep needs. The apply thread therefore neither reads pages nor records deletions for a compaction. Records that have not been swept yet are harmless, because reads below the compaction revision are rejected.
 //!
-//! Invariants: a sweep is in the transaction of a checkpoint that holds the compaction's entry, or behind it; `finishedCompactRev` is
-//! in that of the last sweep. After a crash the compaction begins again, as in Go.
+//! Invariants: a sweep commits together with or after the compaction's raft entry, and `finishedCompactRev` commits with the last sweep. After a crash the compaction restarts, as in Go etcd.
 
 use crate::applied::{KvHash, KvHasher};
 use crate::backend::revision_of;
@@ -18,52 +16,52 @@ use bolt::{Fill, Pace, Verdict, WriteTx};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Hashes of compactions that are kept, as in Go.
+/// Number of compaction hashes to retain, as in Go etcd.
 const HASHES: usize = 10;
 
-/// What a compaction is at.
+/// The current phase of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// [`Store::compact_index`] brings it on.
+    /// Removing revisions from the key index. Advanced by [`Store::compact_index`].
     Index,
-    /// [`Store::freeze_and_sweep`] does.
+    /// Deleting records from the backend. Advanced by [`Store::freeze_and_sweep`].
     Records,
 }
 
-/// How far one checkpoint goes with a compaction. It looks at one record at least.
+/// Limits the compaction work of one flush. At least one record is always scanned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SweepLimit {
     pub records: usize,
-    /// Of records that are looked at: their pages may all be in memory, and what stays of them is written anew.
+    /// Maximum size of the scanned records, in bytes. Bounds the pages held in memory and the retained data that is rewritten.
     pub bytes: usize,
 }
 
-/// A compaction under way.
+/// A compaction in progress.
 #[derive(Clone, Debug)]
 pub(crate) struct Compaction {
     revision: i64,
     phase: Phase,
-    /// Where it goes on: a key of the index, then one of bucket `key`.
+    /// Key to resume at: a user key in the index phase, then a revision key in the `key` bucket.
     from: Bytes,
-    /// Only when the one before had finished when this one was asked for (semantics 6.6).
+    /// Computes the compaction's hash. As in Go etcd, it is set only if the previous compaction had finished when this one was requested.
     hasher: Option<KvHasher>,
-    /// Complete, and shared, when the records begin.
+    /// Revisions to keep. Complete and shared with the sweeps once the index phase ends.
     kept: Arc<Kept>,
 }
 
-/// One checkpoint's part of a compaction.
+/// The part of a compaction that one flush performs.
 #[derive(Debug)]
 pub(crate) struct Sweep {
-    /// As it was when the checkpoint began.
+    /// State of the compaction when the flush started.
     of: Compaction,
     limit: SweepLimit,
 }
 
-/// What a checkpoint did for a compaction.
+/// The compaction progress made by one flush.
 #[derive(Debug)]
 pub struct Swept {
     revision: i64,
-    /// Where to go on.
+    /// Key at which the next sweep starts, or `None` if the compaction is finished.
     next: Option<Bytes>,
     hasher: Option<KvHasher>,
     records: usize,
@@ -72,25 +70,24 @@ pub struct Swept {
 }
 
 impl Swept {
-    /// Records that were looked at.
+    /// Returns the number of records scanned.
     pub fn records(&self) -> usize {
         self.records
     }
 
-    /// The compaction's revision, if it came to its end.
+    /// Returns the compaction's revision if this sweep finished it.
     pub fn finished(&self) -> Option<i64> {
         self.next.is_none().then_some(self.revision)
     }
 }
 
 impl Store {
-    /// Of the compaction under way, if there is one. It is over when its last sweep is durable.
+    /// Returns the phase of the running compaction, if any. A compaction runs until its last sweep is durable.
     pub fn compaction_phase(&self) -> Option<Phase> {
         self.compaction.as_ref().map(|c| c.phase)
     }
 
-    /// Begins a compaction, or lets it follow the one under way: Go's queue finishes that first and keeps its hash, but
-    /// none of those that had to wait (semantics 6.6).
+    /// Starts a compaction, or queues it after the running one. As in Go etcd, the running compaction keeps its hash, but no hash is stored for a queued one.
     pub(crate) fn begin_compaction(&mut self, revision: i64, previous: Option<i64>) {
         if self.compaction.is_some() {
             self.next_compaction = Some(revision);
@@ -102,19 +99,19 @@ impl Store {
             Some(Compaction { revision, phase: Phase::Index, from: Bytes::new(), hasher, kept: Arc::default() });
     }
 
-    /// Does a step of [`Phase::Index`]: at most so many keys, or chunks of a key's revisions. Nothing at other times.
+    /// Runs one step of the index phase, processing at most `keys` keys or revision chunks. Does nothing outside that phase.
     pub fn compact_index(&mut self, keys: usize) {
         let Some(c) = self.compaction.as_mut().filter(|c| c.phase == Phase::Index) else { return };
-        let kept = Arc::get_mut(&mut c.kept).expect("no sweep has begun");
+        let kept = Arc::get_mut(&mut c.kept).expect("the keep set is not shared before the first sweep");
         (c.phase, c.from) = match self.s.keys.compact(c.revision, &c.from, keys, kept) {
             Some(next) => (Phase::Index, next),
             None => (Phase::Records, Bytes::new()),
         };
     }
 
-    /// A sweep is durable.
+    /// Records the result of a sweep once it is durable.
     pub(crate) fn note_swept(&mut self, swept: Swept) {
-        let c = self.compaction.take().filter(|c| c.revision == swept.revision).expect("only its last sweep ends it");
+        let c = self.compaction.take().filter(|c| c.revision == swept.revision).expect("a sweep must belong to the running compaction");
         self.counts.compacted += swept.deleted;
         if let Some(from) = swept.next {
             self.compaction = Some(Compaction { from, hasher: swept.hasher, ..c });
@@ -141,14 +138,14 @@ impl Store {
 }
 
 impl Compaction {
-    /// Its next part, if it has come to the records.
+    /// Returns the next sweep, or `None` if the index phase is not finished.
     pub fn sweep(&self, limit: SweepLimit) -> Option<Sweep> {
         (self.phase == Phase::Records).then(|| Sweep { of: self.clone(), limit })
     }
 }
 
 impl Sweep {
-    /// Deletes in `tx`, which must hold all revisions up to the compaction's. May be done again in another, if that one fails.
+    /// Deletes compacted records in `tx`, which must contain all revisions up to the compaction revision. Can be retried in a new transaction if `tx` fails.
     pub fn run(&self, tx: &mut WriteTx, pace: Pace<'_>) -> Result<Swept, Error> {
         failpoint::point!("compactAfterAcquiredBatchTxLock");
         let mut swept =

@@ -1,22 +1,21 @@
-//! What the store did since the process started, as plain numbers: whoever shows metrics takes them from here, and nothing that
-//! is done depends on them.
+//! Counters of store activity since process start. They are used only for metrics and never affect behavior.
 
 use api::pb::etcdserverpb::InternalRaftRequest;
 
 macro_rules! kinds {
     ($( $kind:ident = $field:ident, )*) => {
-        /// Kinds of requests, as etcd's metrics name them.
+        /// Request types, named as in Go etcd's metrics.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Kind { $( $kind, )* Range, ReadonlyTxn, Unknown }
 
         impl Kind {
-            /// Their names, in order.
+            /// Metric label of each request type, indexed by discriminant.
             pub const NAMES: [&'static str; Kind::COUNT] =
                 [$( stringify!($kind), )* "Range", "ReadonlyTxn", "unknown"];
-            /// How many there are.
+            /// Number of request types.
             pub const COUNT: usize = Kind::Unknown as usize + 1;
 
-            /// The kind of a request in the log.
+            /// Returns the type of a raft request.
             pub fn of(r: &InternalRaftRequest) -> Kind {
                 $( if r.$field.is_some() { return Kind::$kind; } )*
                 if r.range.is_some() { Kind::Range } else { Kind::Unknown }
@@ -55,31 +54,31 @@ kinds! {
     DowngradeInfoSet = downgrade_info_set,
 }
 
-/// Doubling bounds of granted TTLs: 1 s and up, and what is longer.
+/// Number of finite buckets in the lease TTL histogram. Their upper bounds start at 1 s and double.
 pub const TTL_BOUNDS: usize = 24;
 
-/// What was done.
+/// Counters of the operations that the store has applied.
 #[derive(Clone, Debug)]
 pub struct Counts {
-    /// Entries applied of each [`Kind`]: well, and refused.
+    /// Number of applied entries per [`Kind`], as `[succeeded, failed]`.
     pub applied: [[u64; 2]; Kind::COUNT],
     pub puts: u64,
     pub deletes: u64,
-    /// Of several operations.
+    /// Number of txns that executed more than one operation.
     pub txns: u64,
-    /// By entries; reads beside the log are not seen here.
+    /// Number of ranges executed by raft entries. Excludes reads that do not go through the raft log.
     pub ranges: u64,
-    /// Of keys and values.
+    /// Total size of the keys and values written by puts, in bytes.
     pub put_bytes: u64,
     pub leases_granted: u64,
     pub leases_revoked: u64,
-    /// Granted TTLs: at most 1 s, 2 s, 4 s …; the last of all that are longer.
+    /// Histogram of granted lease TTLs with upper bounds of 1 s, 2 s, 4 s and so on. The last bucket is unbounded.
     pub ttls: [u64; TTL_BOUNDS + 1],
-    /// Their sum, seconds.
+    /// Sum of all granted lease TTLs, in seconds.
     pub ttl_sum: u64,
-    /// Revisions that compactions removed.
+    /// Number of revisions removed by compactions.
     pub compacted: u64,
-    /// Compactions that came to their end.
+    /// Number of finished compactions.
     pub compactions: u64,
     /// Revision of the compaction that finished last; 0 if none has.
     pub last_compaction: i64,
@@ -106,7 +105,7 @@ impl Default for Counts {
 }
 
 impl Counts {
-    /// A lease was granted for so many seconds.
+    /// Records a lease grant with a TTL of `ttl` seconds.
     pub(crate) fn granted(&mut self, ttl: i64) {
         let ttl = u64::try_from(ttl).unwrap_or(0);
         let bucket = (0..TTL_BOUNDS).take_while(|n| ttl > 1 << n).count();
@@ -115,7 +114,7 @@ impl Counts {
         self.leases_granted += 1;
     }
 
-    /// An entry was applied. As etcd, one that asks for what is compacted counts as one that went well.
+    /// Records an applied entry. As in Go etcd, a `Compacted` error counts as success.
     pub(crate) fn done(&mut self, kind: Kind, outcome: Result<(), &api::Error>) {
         let failed = !matches!(outcome, Ok(()) | Err(api::Error::Compacted));
         self.applied[kind as usize][usize::from(failed)] += 1;

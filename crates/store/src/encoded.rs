@@ -1,12 +1,10 @@
-//! A large range as it is sent.
+//! Pre-encoded responses for large ranges.
 //!
-//! Records are read in the order of their revisions, which is that of their pages, and are sent in that of their keys. A record is an
-//! encoded pair already: it is copied once, its page is let go, and the pieces for the wire are gathered when they are asked for. So a
-//! list takes its own size in memory, and 16 bytes a pair, for however many clients it is.
+//! Records are read in revision order, which is their order on disk, and sent in key order. A record is already an encoded `KeyValue`, so it is copied once and its page is released. Chunks for the wire are assembled on demand. A response takes its encoded size plus 16 bytes per pair in memory, regardless of how many clients share it.
 //!
 //! ```text
-//! blocks  [head] [pair c │ pair a │ …] [pair b │ …] [tail]      as they came
-//! spans    head, a, b, c, …, tail                               as they go
+//! blocks  [head] [pair c │ pair a │ …] [pair b │ …] [tail]      in read order
+//! spans    head, a, b, c, …, tail                               in send order
 //! ```
 
 use crate::Pace;
@@ -16,24 +14,25 @@ use prost::Message as _;
 use prost::encoding::{WireType, encode_key, encode_varint};
 use std::sync::Arc;
 
-/// Bytes of a range beyond which it is encoded before it gets to a network thread.
+/// Size in bytes above which a range response is encoded before it is passed to a network thread.
 const LARGE: usize = 64 << 10;
-/// Bytes of a block, unless one pair has more.
+/// Size of a buffer block in bytes. A larger pair gets a block of its own size.
 const BLOCK: usize = 256 << 10;
-/// The number of `RangeResponse.kvs`, and bytes that a pair's number and length take at most.
+/// Protobuf field number of `RangeResponse.kvs`.
 const KVS: u32 = 2;
+/// Maximum size of a pair's field tag and length prefix, in bytes.
 const FIELD: usize = 11;
 
-/// What a range answers.
+/// A range response, either as a message or already encoded.
 #[derive(Debug)]
 pub enum Ranged {
-    /// Encoding it holds nobody up.
+    /// A response that is small enough to encode on a network thread.
     Small(pb::RangeResponse),
     Large(EncodedRange),
 }
 
 impl Ranged {
-    /// Encodes a range that is large, at the pace of others.
+    /// Wraps a response, encoding it if it is large. Calls `yield_hook` after each encoded pair.
     pub fn of(mut range: pb::RangeResponse, pace: Pace<'_>) -> Ranged {
         let mut bytes = 0;
         let is_large = range.kvs.iter().any(|kv| {
@@ -45,7 +44,7 @@ impl Ranged {
         }
         let kvs = std::mem::take(&mut range.kvs);
         let mut encoder = Encoder::new(range, kvs.len());
-        // Each is dropped when it is encoded, and with it the page that it held.
+        // Drop each pair as soon as it is encoded, to release the backend page that it references.
         for (place, kv) in kvs.into_iter().enumerate() {
             encoder.pair(place, kv.encoded_len(), |block| kv.encode_raw(block));
             pace(kv.encoded_len());
@@ -54,11 +53,11 @@ impl Ranged {
     }
 }
 
-/// A `RangeResponse`, byte for byte as prost encodes it. Clones share the bytes, and each is [taken](Self::take) at its own pace.
+/// An encoded `RangeResponse`, byte-identical to prost's output. Clones share the bytes but [read](Self::take) them independently.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EncodedRange {
     parts: Arc<Parts>,
-    /// Where the next piece begins: a span, and so many bytes into it.
+    /// Read position, as a span index and a byte offset within that span.
     next: (usize, usize),
     left: usize,
 }
@@ -68,11 +67,11 @@ struct Parts {
     without_pairs: pb::RangeResponse,
     blocks: Vec<Bytes>,
     spans: Vec<Span>,
-    /// Of all spans.
+    /// Total length of all spans, in bytes.
     bytes: usize,
 }
 
-/// Bytes of a block. None has 4 GiB: the page store takes no value of 2.
+/// A byte range within a block. 32-bit offsets suffice, because backend values are smaller than 2 GiB.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Span {
     block: usize,
@@ -81,22 +80,22 @@ struct Span {
 }
 
 impl EncodedRange {
-    /// Header, `more` and `count`.
+    /// Returns the response without `kvs`: only the header, `more` and `count`.
     pub fn without_pairs(&self) -> &pb::RangeResponse {
         &self.parts.without_pairs
     }
 
-    /// How many pairs it has.
+    /// Returns the number of key-value pairs in the response.
     pub fn pairs(&self) -> usize {
         self.parts.spans.len() - 2
     }
 
-    /// Bytes that were not taken yet.
+    /// Returns the number of bytes that `take` has not returned yet.
     pub fn bytes_left(&self) -> usize {
         self.left
     }
 
-    /// The next bytes; fewer than asked for only at the end.
+    /// Returns the next `bytes_max` bytes, or fewer at the end of the response.
     pub fn take(&mut self, bytes_max: usize) -> Vec<u8> {
         let bytes = bytes_max.min(self.left);
         let mut piece = Vec::with_capacity(bytes);
@@ -113,14 +112,14 @@ impl EncodedRange {
     }
 }
 
-/// Takes the pairs of a range in any order.
+/// Builds an `EncodedRange` from pairs supplied in any order.
 pub(crate) struct Encoder {
     parts: Parts,
     block: Vec<u8>,
 }
 
 impl Encoder {
-    /// Of a range that is to have so many pairs.
+    /// Creates an encoder for a response with `pairs` key-value pairs.
     pub fn new(without_pairs: pb::RangeResponse, pairs: usize) -> Encoder {
         let head = pb::RangeResponse { header: without_pairs.header, ..Default::default() };
         let tail = pb::RangeResponse { header: None, ..without_pairs.clone() };
@@ -132,7 +131,7 @@ impl Encoder {
         encoder
     }
 
-    /// The pair that is sent at `place`: `write` adds its `bytes`.
+    /// Adds the pair at `position` in the response. `write` must append exactly `bytes` bytes.
     pub fn pair(&mut self, place: usize, bytes: usize, write: impl FnOnce(&mut Vec<u8>)) {
         self.add(place + 1, FIELD + bytes, |block| {
             encode_key(KVS, WireType::LengthDelimited, block);
@@ -153,7 +152,7 @@ impl Encoder {
         self.parts.bytes += end - start;
     }
 
-    /// All pairs must be there.
+    /// Returns the encoded response. All pairs must have been added.
     pub fn finish(mut self) -> EncodedRange {
         self.parts.blocks.push(self.block.into());
         EncodedRange { left: self.parts.bytes, parts: Arc::new(self.parts), next: (0, 0) }
@@ -181,11 +180,11 @@ mod tests {
         let bare = pb::RangeResponse { kvs: range(9, LARGE).kvs, ..Default::default() };
         for range in [range(3000, 100), range(3, LARGE), range(2, 3 * BLOCK), range(200_000, 0), bare] {
             let (whole, pairs) = (range.encode_to_vec(), range.kvs.len());
-            let Ranged::Large(encoded) = Ranged::of(range, &|_| ()) else { unreachable!("{pairs} pairs are large") };
+            let Ranged::Large(encoded) = Ranged::of(range, &|_| ()) else { unreachable!("a range of {pairs} pairs must be pre-encoded") };
             assert_eq!((encoded.bytes_left(), encoded.pairs()), (whole.len(), pairs));
             for bytes in [7, LARGE, usize::MAX] {
                 let mut own = encoded.clone();
-                assert!(whole.chunks(bytes).all(|piece| own.take(bytes) == piece), "{pairs} pairs by {bytes} bytes");
+                assert!(whole.chunks(bytes).all(|piece| own.take(bytes) == piece), "encoding differs for {pairs} pairs read in {bytes}-byte chunks");
                 assert!(own.take(bytes).is_empty() && Arc::ptr_eq(&own.parts, &encoded.parts));
             }
         }

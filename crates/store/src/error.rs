@@ -2,12 +2,12 @@
 
 use std::path::Path;
 
-/// Why the store did not do what it was asked.
+/// An error from a store operation.
 #[derive(Debug)]
 pub enum Error {
-    /// The request was refused: etcd's own code and text, part of the reply.
+    /// The request was rejected. The error has Go etcd's code and message and is returned to the client.
     Refused(api::Error),
-    /// The page store failed or is corrupt: the member must stop.
+    /// The backend failed or is corrupted. The member must stop.
     Fatal(String),
 }
 
@@ -41,6 +41,6 @@ impl From<api::Error> for Error {
 
 impl From<bolt::Error> for Error {
     fn from(e: bolt::Error) -> Self {
-        Error::Fatal(format!("page store: {e}"))
+        Error::Fatal(format!("backend: {e}"))
     }
 }

@@ -1,4 +1,4 @@
-//! The key index: for every key its revisions, the newest first to hand.
+//! The in-memory index from each key to its revisions, with constant-time access to a key's latest revision.
 
 use crate::key_history::History;
 use crate::tree::{Strings, Tree, Weigh};
@@ -6,10 +6,10 @@ use api::pb::mvccpb::KeyValue;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// Keys that a compaction looks at in the time in which it changes one: that copies a way through the tree.
+/// Cost of modifying a key during index compaction, relative to scanning one. A modification copies a path through the tree.
 const LOOKS_PER_CHANGE: usize = 32;
 
-/// Main revision and the change's number inside it.
+/// An MVCC revision: the main revision and the sub-revision of a change within it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Rev {
     pub main: i64,
@@ -21,32 +21,32 @@ pub struct Rev {
 pub struct Item {
     pub rev: Rev,
     pub created: i64,
-    /// 0 is a tombstone.
+    /// The key's version at this revision, or 0 for a tombstone.
     pub version: i64,
 }
 
 impl Item {
-    /// What the index knows of a pair.
+    /// Returns a `KeyValue` with only the revisions and the version set.
     pub fn without_value(&self) -> KeyValue {
         let (create_revision, mod_revision) = (self.created, self.rev.main);
         KeyValue { create_revision, mod_revision, version: self.version, ..KeyValue::default() }
     }
 }
 
-/// All keys.
+/// An ordered map from each key to its revision history.
 #[derive(Clone, Debug, Default)]
 pub struct KeyIndex(Tree<Strings, History>);
 
-/// Revisions on their way into the index. In the order of keys neighbours share the way down.
+/// A batch of revisions to load into the index. They are inserted in key order, so that adjacent keys share a tree traversal.
 #[derive(Debug, Default)]
 pub struct Batch {
     keys: Vec<u8>,
-    /// Where in `keys` the key begins and ends.
+    /// Each revision, with the start and end offsets of its key in `keys`.
     items: Vec<(usize, usize, Item)>,
 }
 
 impl Batch {
-    /// Revisions, and bytes of keys, that make a batch worth its memory.
+    /// A batch is full at this many revisions or this many key bytes, which bounds its memory use.
     const ITEMS: usize = 64 << 10;
     const BYTES: usize = 4 << 20;
 
@@ -61,7 +61,7 @@ impl Batch {
     }
 }
 
-/// Keys `[key, end)`; what etcd's key and range_end say.
+/// The key range `[key, end)`, with the semantics of etcd's `key` and `range_end` fields.
 #[derive(Clone, Copy, Debug)]
 pub struct Span<'a> {
     pub key: &'a Bytes,
@@ -69,7 +69,7 @@ pub struct Span<'a> {
 }
 
 impl Span<'_> {
-    /// Whether it names one key.
+    /// Returns whether the span selects a single key.
     pub fn is_point(&self) -> bool {
         self.end.is_empty()
     }
@@ -91,7 +91,7 @@ impl KeyIndex {
         self.0.get(key)
     }
 
-    /// Records a put: answers created revision and version of it.
+    /// Records a put and returns the key's create revision and new version.
     pub fn put(&mut self, key: &[u8], rev: Rev) -> (i64, i64) {
         self.0.update(key, |slot| {
             let (created, version) = match slot {
@@ -107,38 +107,37 @@ impl KeyIndex {
         self.0.update(key, |slot| extend(slot, Item { rev, created: 0, version: 0 }));
     }
 
-    /// Takes in what was read back at start: of each key in ascending order of revisions, from one batch to the next,
-    /// too.
+    /// Inserts a batch of revisions read at startup, and clears the batch. Each key's revisions must be in ascending order, also across batches.
     pub fn restore(&mut self, batch: &mut Batch) {
         let Batch { keys, items } = batch;
         let key = |&(start, end, _): &(usize, usize, Item)| &keys[start..end];
-        // Stable: a key's revisions stay in order.
+        // The sort must be stable to keep each key's revisions in order.
         items.sort_by(|a, b| key(a).cmp(key(b)));
         self.0.update_ascending(items.iter().map(|item| (key(item), item.2)), extend);
         keys.clear();
         items.clear();
     }
 
-    /// Live keys of the span at `main`, ascending, with their item.
+    /// Iterates in ascending order over the keys in `span` that exist at revision `main`.
     pub fn live<'a>(&'a self, span: Span<'a>, main: i64) -> impl Iterator<Item = (&'a [u8], Item)> + 'a {
         self.all(span).filter_map(move |(key, h)| Some((key, h.at(main)?))).filter(|(_, item)| item.version > 0)
     }
 
-    /// As [`Tree::dismantle`].
+    /// Drops the index one leaf at a time, calling `step` after each leaf that is freed.
     pub fn dismantle(self, step: &dyn Fn()) {
         self.0.dismantle(step);
     }
 
-    /// Keys of the span, ascending, dead ones too.
+    /// Iterates in ascending order over the keys in `span`, including deleted ones.
     pub fn all<'a>(&'a self, span: Span<'a>) -> impl Iterator<Item = (&'a [u8], &'a History)> + 'a {
-        // A single key takes no iterator with a stack.
+        // Look up a single key directly, to avoid allocating an iterator stack.
         let one = span.is_point().then(|| Some((span.key.as_ref(), self.get(span.key)?))).flatten();
         let many = (!span.is_point()).then(|| self.0.range_from(span.key));
         let many = many.into_iter().flatten().take_while(move |(key, _)| span.contains(key));
         one.into_iter().chain(many)
     }
 
-    /// Live keys of the span now, in O(log n).
+    /// Counts the keys in `span` that exist at the latest revision, in O(log n).
     pub fn count(&self, span: Span<'_>) -> usize {
         if span.is_point() {
             return self.get(span.key).map_or(0, Weigh::weight);
@@ -150,8 +149,7 @@ impl KeyIndex {
         to - self.0.weight_before(span.key)
     }
 
-    /// Compacts a piece of the index: looks at `max` keys, fewer where they change, and takes off `max` chunks of revisions, at
-    /// most. Adds to `kept` what those keys keep, and answers where to go on; `None` at the end.
+    /// Compacts part of the index, starting at key `from`. Scans at most `max` keys, fewer if they need changes, and removes at most `max` revision chunks. Adds the surviving revisions to `kept`. Returns the key to resume at, or `None` when finished.
     pub fn compact(&mut self, main: i64, from: &Bytes, max: usize, kept: &mut Kept) -> Option<Bytes> {
         let (mut old, mut next) = (Vec::new(), None);
         for (n, (key, history)) in self.0.range_from(from).enumerate() {
@@ -177,13 +175,12 @@ impl KeyIndex {
     }
 }
 
-/// The revisions, at or below a compaction's, of which it keeps a record; a bit each.
+/// A sparse bitmap of the revisions at or below the compaction revision whose records must be kept.
 #[derive(Debug, Default)]
 pub struct Kept(BTreeMap<(i64, Option<i64>), u64>);
 
 impl Kept {
-    /// The word of a revision, and its bit there. The first changes of 64 main revisions share one, and so do 64 further changes of
-    /// one: a deletion may have a million.
+    /// Returns the word key and bit mask for a revision. One word covers sub-revision 0 of 64 main revisions, or 64 sub-revisions of one main revision, because a single delete can have a million.
     fn place(rev: Rev) -> ((i64, Option<i64>), u64) {
         match rev.sub {
             0 => ((rev.main.div_euclid(64), None), 1 << rev.main.rem_euclid(64)),
@@ -201,7 +198,7 @@ impl Kept {
         self.0.get(&word).is_some_and(|bits| bits & bit != 0)
     }
 
-    /// Go's set of what is kept is empty just then.
+    /// Returns whether the set is empty, which is exactly when Go etcd's `keep` map is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

@@ -1,30 +1,26 @@
-//! One key's revisions: the newest in hand, the older ones in chunks under a tree.
+//! The revision history of one key. The latest revision is stored inline, and older ones in a tree of chunks.
 //!
 //! ```text
 //! older.chunks: [1 … 32] [33 … 64] … ─ older.tail: [… n-1] ─ last: n
 //! ```
 //!
-//! Invariants: revisions ascend from the first chunk over the tail to `last`; a chunk's key is its first revision; no
-//! chunk is empty, and a key without older revisions has no `older`. Chunks and tail are [packed](crate::packed).
+//! Invariants: revisions ascend from the first chunk through the tail to `last`. A chunk is keyed by its first revision and is never empty. `older` is `None` if there are no older revisions. Chunks and the tail are [packed](crate::packed).
 //!
-//! A key may have millions of revisions between two compactions. So finding one and taking off the oldest are
-//! O(log n), a clone costs the writer one tail, and a drop goes no deeper than the tree is high: a list of chunks did
-//! none of that, and its drop ran out of stack.
+//! A key can have millions of revisions between compactions. With a tree, lookup and removal of the oldest chunk are O(log n), a write after a clone copies only the tail, and dropping recurses only to the tree's height, so it cannot overflow the stack.
 
 use crate::index::{Item, Rev};
 use crate::packed::{self, Packed};
 use crate::tree::{Tree, Weigh};
 use std::sync::Arc;
 
-/// Bytes from which a tail becomes a chunk: some 30 revisions. Each look into one reads half of it, and each put of the key
-/// its whole tail.
+/// Size in bytes at which the tail becomes a chunk, about 30 revisions. It is small because a lookup decodes half a chunk on average, and each put decodes the whole tail.
 const CHUNK: usize = 128;
 
 type Chunk = Arc<[u8]>;
 
 impl Weigh for Chunk {}
 
-/// A key's revisions. `version` 0 is a tombstone; the key counts (weighs) while it lives.
+/// The revisions of one key, where `version` 0 marks a tombstone. Its weight in the index is 1 if the key currently exists, and 0 otherwise.
 #[derive(Clone, Debug, Default)]
 pub struct History {
     pub last: Item,
@@ -33,7 +29,7 @@ pub struct History {
 
 #[derive(Clone, Debug, Default)]
 struct Older {
-    /// `None` for the many keys whose revisions fit into the tail; for their sake it is no larger than a pointer.
+    /// `None` if all older revisions fit in the tail. Boxed to keep that common case small.
     chunks: Option<Box<Tree<Vec<Rev>, Chunk>>>,
     tail: Packed,
 }
@@ -54,22 +50,22 @@ impl History {
         Arc::make_mut(self.older.get_or_insert_default()).push(old);
     }
 
-    /// The newest revision at or below `main`, a tombstone too.
+    /// Returns the latest revision at or below `main`, which may be a tombstone.
     pub fn at(&self, main: i64) -> Option<Item> {
         self.floor(Rev { main, sub: i64::MAX })
     }
 
-    /// This very revision.
+    /// Returns the item with exactly this revision.
     pub fn find(&self, rev: Rev) -> Option<Item> {
         self.floor(rev).filter(|item| item.rev == rev)
     }
 
-    /// The newest revision before this one.
+    /// Returns the latest revision below `rev`.
     pub fn before(&self, rev: Rev) -> Option<Item> {
         self.floor(Rev { sub: rev.sub.saturating_sub(1), ..rev })
     }
 
-    /// The newest revision at or below this one.
+    /// Returns the latest revision at or below `rev`.
     fn floor(&self, rev: Rev) -> Option<Item> {
         match self.last.rev <= rev {
             true => Some(self.last),
@@ -77,7 +73,7 @@ impl History {
         }
     }
 
-    /// How many revisions there are.
+    /// Returns the number of revisions.
     pub fn revisions(&self) -> usize {
         let older = self.older.as_deref();
         let chunks = older.and_then(|older| older.chunks.as_ref()).into_iter().flat_map(|chunks| chunks.iter());
@@ -85,23 +81,22 @@ impl History {
         1 + chunked + older.map_or(0, |older| packed::items(&older.tail).count())
     }
 
-    /// What compaction at `main` leaves at or below `main`: the newest there, unless it is a tombstone older than `main`.
+    /// Returns the revision at or below `main` that survives a compaction at `main`: the latest one, unless it is a tombstone older than `main`.
     pub fn kept(&self, main: i64) -> Option<Rev> {
         self.at(main).filter(|i| survives(i, main)).map(|i| i.rev)
     }
 
-    /// Whether compaction at `main` has something to take off.
+    /// Returns whether a compaction at `main` would remove any revision.
     pub fn has_old(&self, main: i64) -> bool {
         self.first().rev < self.first_kept(main)
     }
 
-    /// Whether compaction at `main` leaves nothing of the key.
+    /// Returns whether a compaction at `main` would remove all revisions of the key.
     pub fn is_gone(&self, main: i64) -> bool {
         self.last.rev < self.first_kept(main)
     }
 
-    /// Takes off what compaction at `main` removes, oldest first and `budget` chunks at most; whether that was all.
-    /// `last` stays in any case: see [`History::is_gone`].
+    /// Removes the revisions that a compaction at `main` discards, oldest first and at most `budget` chunks. Returns whether it finished. `last` is never removed; check `is_fully_compacted` to drop the whole key.
     pub fn compact(&mut self, main: i64, budget: &mut usize) -> bool {
         let first_kept = self.first_kept(main);
         let Some(older) = &mut self.older else { return true };
@@ -113,7 +108,7 @@ impl History {
         done
     }
 
-    /// Compaction at `main` removes the revisions below this one.
+    /// Returns the revision below which a compaction at `main` removes everything.
     fn first_kept(&self, main: i64) -> Rev {
         match self.at(main) {
             None => Rev::default(),
@@ -127,12 +122,12 @@ impl History {
     }
 }
 
-/// Whether a key's newest revision at or below `main` outlives a compaction there.
+/// Returns whether a key's latest revision at or below `main` survives a compaction at `main`.
 fn survives(newest: &Item, main: i64) -> bool {
     newest.version > 0 || newest.rev.main == main && !failpoint::mutant!("tombstoneDropped")
 }
 
-/// The newest of packed revisions at or below `rev`.
+/// Returns the latest of the packed revisions at or below `rev`.
 fn floor(revisions: &[u8], rev: Rev) -> Option<Item> {
     packed::items(revisions).take_while(|item| item.rev <= rev).last()
 }
@@ -195,7 +190,7 @@ impl Older {
     }
 }
 
-/// Those of packed revisions from `first_kept` on.
+/// Repacks the revisions at or above `first_kept`.
 fn from(first_kept: Rev, revisions: &[u8]) -> Packed {
     let mut kept = Packed::new();
     let mut last = Item::default();
@@ -221,7 +216,7 @@ mod tests {
         history
     }
 
-    /// All that is kept, as a list would have it.
+    /// Reference implementation: returns the items that survive a compaction at `main`.
     fn naive(items: &[Item], main: i64) -> Vec<Item> {
         let newest = items.iter().rfind(|i| i.rev.main <= main);
         let stays = newest.filter(|i| i.version > 0 || i.rev.main == main);
@@ -249,7 +244,7 @@ mod tests {
             assert_eq!(history.at(main).unwrap().rev.main, main);
             assert_eq!(history.kept(main), Some(Rev { main, sub: 0 }));
             let steps = floor_steps() - before;
-            assert!(steps <= 5 * 2, "{steps} nodes of the tree for two look-ups");
+            assert!(steps <= 5 * 2, "two lookups visited {steps} tree nodes");
         }
     }
 
@@ -263,9 +258,9 @@ mod tests {
             let before = items(&history).len();
             let mut budget = 10;
             let done = history.compact(99_000, &mut budget);
-            // A revision takes two bytes, at least.
+            // A packed revision takes at least two bytes.
             assert!(before - items(&history).len() <= 10 * CHUNK / 2, "{rounds}");
-            assert_eq!(history.at(99_000).unwrap().rev.main, 99_000, "readable all the time");
+            assert_eq!(history.at(99_000).unwrap().rev.main, 99_000, "the kept revision must stay readable between steps");
             rounds += 1;
             if done {
                 break;

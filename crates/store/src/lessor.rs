@@ -1,52 +1,49 @@
-//! Leases' clocks: who expires when. Owned by the member; the time is an input, milliseconds.
+//! Tracks lease expiration. The member owns the lessor and passes in the current time in milliseconds.
 //!
-//! Only a primary lessor (the leader's) lets leases expire; elsewhere they last for ever. Deadlines lie in timing
-//! wheels: expiry looks at due leases only, in order of deadline and id, and a renewal moves one timer.
+//! Leases expire only on the primary lessor, which is the leader's. Deadlines are kept in timing wheels, so expiration visits only due leases, ordered by deadline and ID, and a renewal moves one timer.
 //!
-//! Invariants: a lease has a deadline and a timer in `due` exactly while this is a primary lessor; it has a timer in
-//! `checkpoints` while a checkpoint of it is to come.
+//! Invariants: a lease has a deadline and a timer in `due` if and only if the lessor is primary. It has a timer in `checkpoints` while a lease checkpoint is scheduled.
 
 use crate::wheel::{Timer, Wheel};
 use std::collections::BTreeMap;
 
-/// An expired lease is reported again after this long, if nobody revoked it (etcd `expiredLeaseRetryInterval` and its
-/// proposal's deadline).
+/// Delay before an expired lease is reported again if it has not been revoked. Based on Go etcd's `expiredLeaseRetryInterval` and the timeout of the revoke proposal.
 const RETRY_MS: u64 = 7_000;
-/// Above this many leases a new leader spreads their expiry …
+/// Number of leases from which a new leader spreads out their expirations.
 const SPREAD_ABOVE: usize = 1_000;
-/// … to so many a second: three quarters of the revocations it can make.
+/// Maximum expirations per second after spreading: three quarters of the lease revoke rate.
 const SPREAD_PER_SECOND: u64 = 750;
-/// How often etcd makes checkpoints of leases.
+/// Interval between lease checkpoints in milliseconds, as in Go etcd.
 pub const CHECKPOINT_MS: u64 = 5 * 60_000;
 
-/// What became of a keepalive.
+/// The result of a lease keepalive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
-    /// Lives on for `ttl` seconds. `clear_checkpoint`: a checkpointed remaining TTL has to be cleared first.
+    /// The lease was renewed for `ttl` seconds. If `clear_checkpoint` is set, its checkpointed remaining TTL must be cleared first.
     Renewed { ttl: i64, clear_checkpoint: bool },
     /// There is no such lease.
     Unknown,
-    /// Expired, not yet revoked: the answer waits for the revocation.
+    /// The lease has expired but is not revoked yet. The response must wait for the revocation.
     Expired,
-    /// Leases expire elsewhere.
+    /// This member is not the leader and cannot renew leases.
     NotPrimary,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Clock {
     ttl: i64,
-    /// What the applied checkpoint says; 0: there is none.
+    /// Remaining TTL in seconds from the last applied lease checkpoint, or 0 if there is none.
     remaining: i64,
-    /// This leader has proposed one that may still be applied.
+    /// Whether this leader has proposed a lease checkpoint that has not been applied yet.
     checkpointing: bool,
-    /// `None` while this is no primary lessor.
+    /// Expiration time in milliseconds. `None` unless the lessor is primary.
     expires_ms: Option<u64>,
-    /// When it is reported next.
+    /// Timer for the next time that the lease is reported as expired.
     due: Option<Timer>,
     checkpoint: Option<Timer>,
 }
 
-/// All leases' clocks.
+/// Tracks the expiration and checkpoint deadlines of all leases.
 #[derive(Debug)]
 pub struct Lessor {
     checkpoint_ms: Option<u64>,
@@ -61,26 +58,25 @@ fn millis(seconds: i64) -> u64 {
 }
 
 impl Lessor {
-    /// No leases, and not primary. Checkpoints are made of those that have more than `checkpoint_ms` left, and as often; `None`:
-    /// of none.
+    /// Creates an empty, non-primary lessor. Leases with more than `checkpoint_ms` remaining are checkpointed at that interval. `None` disables lease checkpoints.
     pub fn new(checkpoint_ms: Option<u64>) -> Lessor {
         let leases = BTreeMap::new();
         Lessor { checkpoint_ms, leases, due: Wheel::default(), checkpoints: Wheel::default(), primary: false }
     }
 
-    /// Whether leases expire here.
+    /// Returns whether this is the leader's lessor, which expires leases.
     pub fn is_primary(&self) -> bool {
         self.primary
     }
 
-    /// A lease read back at start.
+    /// Adds a lease that was loaded from the backend.
     pub fn restore(&mut self, id: i64, ttl: i64, remaining: i64) {
         self.revoke(id);
         let clock = Clock { ttl, remaining, checkpointing: false, expires_ms: None, due: None, checkpoint: None };
         self.leases.insert(id, clock);
     }
 
-    /// A new lease of `ttl` seconds.
+    /// Adds a newly granted lease with a TTL of `ttl` seconds.
     pub fn grant(&mut self, id: i64, ttl: i64, now_ms: u64) {
         self.restore(id, ttl, 0);
         if self.primary {
@@ -96,7 +92,7 @@ impl Lessor {
         set(&mut self.checkpoints, &mut clock.checkpoint, id, checkpoint_ms);
     }
 
-    /// The lease is gone; an unknown one is no matter.
+    /// Removes a lease. Does nothing if the lease is unknown.
     pub fn revoke(&mut self, id: i64) {
         if let Some(mut clock) = self.leases.remove(&id) {
             set(&mut self.due, &mut clock.due, id, None);
@@ -104,7 +100,7 @@ impl Lessor {
         }
     }
 
-    /// Another full TTL from now.
+    /// Resets the lease's deadline to a full TTL from now.
     pub fn renew(&mut self, id: i64, now_ms: u64) -> Renewal {
         if !self.primary {
             return Renewal::NotPrimary;
@@ -113,21 +109,21 @@ impl Lessor {
         if clock.expires_ms.is_some_and(|at| at <= now_ms) {
             return Renewal::Expired;
         }
-        // Else the next leader would give it only what the checkpoint says.
+        // The checkpoint must be cleared, or the next leader would grant only the checkpointed remaining TTL.
         let clear_checkpoint = clock.remaining > 0 || clock.checkpointing;
         let ttl = clock.ttl;
         self.set_deadline(id, now_ms, now_ms.saturating_add(millis(ttl)));
         Renewal::Renewed { ttl, clear_checkpoint }
     }
 
-    /// A checkpoint was applied.
+    /// Records an applied lease checkpoint with `remaining` seconds.
     pub fn checkpointed(&mut self, id: i64, remaining: i64) {
         if let Some(clock) = self.leases.get_mut(&id) {
             (clock.remaining, clock.checkpointing) = (remaining, false);
         }
     }
 
-    /// This member leads: every lease gets its remaining TTL and `extend_ms`; many are spread out.
+    /// Makes the lessor primary when this member becomes leader. Each lease gets its remaining TTL plus `extend_ms`. With many leases, the expirations are spread out.
     pub fn promote(&mut self, now_ms: u64, extend_ms: u64) {
         self.primary = true;
         let mut deadlines: Vec<(u64, i64)> = self
@@ -151,7 +147,7 @@ impl Lessor {
         }
     }
 
-    /// This member no longer leads: leases last for ever here.
+    /// Clears all deadlines when this member loses leadership, so that leases no longer expire here.
     pub fn demote(&mut self) {
         self.primary = false;
         self.due.clear();
@@ -162,7 +158,7 @@ impl Lessor {
         }
     }
 
-    /// Whole seconds left, possibly 0 or less just before the revocation; `None` when unknown.
+    /// Returns the remaining TTL in whole seconds, or `None` for an unknown lease. It can be zero or negative just before revocation.
     pub fn time_to_live(&self, id: i64, now_ms: u64) -> Option<i64> {
         let clock = self.leases.get(&id)?;
         Some(match clock.expires_ms {
@@ -171,14 +167,14 @@ impl Lessor {
         })
     }
 
-    /// All leases, those that expire first at the front.
+    /// Returns all lease IDs, ordered by expiration time.
     pub fn leases(&self) -> Vec<i64> {
         let mut all: Vec<(Option<u64>, i64)> = self.leases.iter().map(|(id, c)| (c.expires_ms, *id)).collect();
         all.sort_unstable();
         all.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Up to `limit` expired leases; each again only after a pause.
+    /// Returns up to `limit` expired leases. A lease that is not revoked is returned again after `RETRY_MS`.
     pub fn expired(&mut self, now_ms: u64, limit: usize) -> Vec<i64> {
         let found = self.due.pop(now_ms, limit);
         for (_, id) in &found {
@@ -189,12 +185,12 @@ impl Lessor {
         found.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Whether the lease has run out. In its last second [`Lessor::time_to_live`] says 0 already, and it has not.
+    /// Returns whether the lease has expired. [`Lessor::time_to_live`] cannot show this, because it already returns 0 during the last second.
     pub fn is_expired(&self, id: i64, now_ms: u64) -> bool {
         self.leases.get(&id).and_then(|clock| clock.expires_ms).is_some_and(|at| at <= now_ms)
     }
 
-    /// Leases whose remaining TTL (seconds) is to be checkpointed now.
+    /// Returns the leases that are due for a checkpoint, each with its remaining TTL in seconds.
     pub fn checkpoints_due(&mut self, now_ms: u64) -> Vec<(i64, i64)> {
         let Some(every_ms) = self.checkpoint_ms else { return Vec::new() };
         let mut due = Vec::new();
@@ -208,14 +204,13 @@ impl Lessor {
         due
     }
 
-    /// Nothing expires and nothing is to be checkpointed before this time; it may be too early, never too late.
-    /// `None`: nothing until leases or leadership change.
+    /// Returns a lower bound on the time of the next expiration or lease checkpoint, or `None` if none is scheduled.
     pub fn next_deadline(&self) -> Option<u64> {
         self.due.next_deadline().into_iter().chain(self.checkpoints.next_deadline()).min()
     }
 }
 
-/// Sets, moves or takes back one timer of a lease.
+/// Starts, reschedules or cancels one timer of a lease.
 fn set(wheel: &mut Wheel<i64>, timer: &mut Option<Timer>, id: i64, at_ms: Option<u64>) {
     match (*timer, at_ms) {
         (None, None) => {}
@@ -261,7 +256,7 @@ mod tests {
         assert!(l.expired(1_000_000, 9).is_empty());
     }
 
-    /// Else its successor would give the lease only what is left of the time before the renewal.
+    /// Without clearing the checkpoint, the next leader would restore the TTL that remained before the renewal.
     #[test]
     fn a_renewal_clears_a_checkpoint_that_is_under_way_too() {
         let mut l = Lessor::new(Some(1_000));
@@ -281,7 +276,7 @@ mod tests {
         (0..2_000).for_each(|id| l.grant(id, 5, 0));
         l.promote(0, 1_000);
         let first = l.expired(6_999, 9_999).len();
-        assert!((700..=750).contains(&first), "{first} in the first second");
+        assert!((700..=750).contains(&first), "{first} leases expired in the first second");
         assert_eq!(l.expired(60_000, 9_999).len(), 2_000);
     }
 
@@ -298,7 +293,7 @@ mod tests {
         assert_eq!(l.renew(1, 600_001), Renewal::Renewed { ttl: 1_000, clear_checkpoint: true });
     }
 
-    /// What a lease should do, with plain numbers that are searched every time.
+    /// Reference model of a lease, with plain deadlines instead of timers.
     #[derive(Default)]
     struct Plain {
         ttl: i64,
@@ -315,7 +310,7 @@ mod tests {
         }
     }
 
-    /// All that are due by `at`, in order, at most `limit`.
+    /// Returns up to `limit` leases whose deadline, selected by `at`, has passed, in deadline order.
     fn due(model: &BTreeMap<i64, Plain>, now: u64, limit: usize, at: impl Fn(&Plain) -> Option<u64>) -> Vec<i64> {
         let mut due: Vec<_> = model.iter().filter_map(|(id, p)| Some((at(p)?, *id))).collect();
         due.retain(|(at, _)| *at <= now);

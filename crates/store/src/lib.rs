@@ -1,12 +1,15 @@
-//! The replicated state machine: what a committed entry does, and what readers and watchers see of it.
+//! The replicated state machine. Applies committed raft entries and publishes the results to readers and watchers.
 //!
 //! ```text
-//! entry ─► apply ─► tree index + layer of changes ─► publish: Applied (immutable) + Change per revision ─► watch
-//!                                └── freeze ─► Checkpoint (page store, one transaction; a compaction's deletions, too)
+//! entry ─► apply ─► key index + overlay of changes ─► publish: Applied (immutable) + Change per revision ─► watch
+//!                                └── freeze ─► Flush (one backend transaction, including compaction deletes)
 //! ```
 //!
-//! Invariants: bytes in the page store are Go etcd's; HashKV is Go's; an entry's effect depends on state and entry
-//! only; the consistent index is in the same page-store transaction as the effects of its entry.
+//! Invariants:
+//!
+//! - The backend contents and HashKV results are identical to Go etcd's.
+//! - The effect of an entry depends only on the entry and the current state.
+//! - The consistent index is written in the same backend transaction as the effects of its entry.
 
 mod applied;
 mod apply;

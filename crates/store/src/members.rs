@@ -1,11 +1,11 @@
-//! Members, versions and alarms: the small state, and its bytes in the page store.
+//! Cluster membership and downgrade state, and their JSON encoding in the backend.
 
 use crate::Store;
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind};
 use serde::{Deserialize, Serialize};
 
-/// A member as bucket `members` and conf changes hold it. Field order is Go's.
+/// A member as stored in the `members` bucket and in conf changes. The field order matches Go etcd's JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub id: u64,
@@ -39,14 +39,14 @@ impl Member {
         }
     }
 
-    /// JSON as Go's encoding/json writes it: `<`, `>`, `&` and U+2028/9 escaped.
+    /// Returns the member as JSON, escaping `<`, `>`, `&`, U+2028 and U+2029 like Go's `encoding/json`.
     pub fn json(&self) -> String {
         go_json(self)
     }
 }
 
 impl Store {
-    /// Logs a valid membership change in Go etcd's words. Call before the change is applied.
+    /// Logs a valid membership change with Go etcd's messages. Call it before the change is applied.
     pub(crate) fn log_member_change(&self, change: &ConfChange, context: &ChangeContext) {
         let [cluster_id, local_member_id, id] =
             [self.s.identity.0, self.s.identity.1, change.node_id].map(|id| format!("{id:x}"));
@@ -84,9 +84,9 @@ impl Store {
     }
 }
 
-/// Serialises as Go's encoding/json does.
+/// Serializes a value to the same JSON as Go's `encoding/json`.
 pub fn go_json(value: &impl Serialize) -> String {
-    let text = serde_json::to_string(value).expect("plain data serialises");
+    let text = serde_json::to_string(value).expect("serializing plain data cannot fail");
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
@@ -97,19 +97,19 @@ pub fn go_json(value: &impl Serialize) -> String {
     out
 }
 
-/// The context of a conf change that adds a member.
+/// Returns the JSON context of a conf change that adds a member.
 pub fn member_json(id: u64, peer_urls: &[String], name: &str) -> String {
     let mut peer_urls = peer_urls.to_vec();
     peer_urls.sort();
     Member { id, peer_urls: Some(peer_urls), name: name.into(), ..Member::default() }.json()
 }
 
-/// The context of a conf change that makes a learner a voter.
+/// Returns the JSON context of a conf change that promotes a learner to a voter.
 pub fn promotion_json(id: u64) -> String {
     format!(r#"{{"id":{id},"peerURLs":null,"isPromote":true}}"#)
 }
 
-/// A downgrade that was asked for.
+/// The state of a requested cluster downgrade.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Downgrade {
     #[serde(rename = "target-version", default)]
@@ -118,7 +118,7 @@ pub struct Downgrade {
     pub enabled: bool,
 }
 
-/// raft's configuration as `meta/confState` holds it.
+/// The JSON form of raft's `ConfState`, stored under `confState` in the `meta` bucket.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ConfStateJson {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

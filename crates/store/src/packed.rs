@@ -1,32 +1,32 @@
-//! Ascending revisions of one key in two to five bytes each: what a past that no compaction has removed costs in memory.
+//! Delta encoding for the ascending revisions of one key. A revision typically takes two to five bytes, which determines the memory cost of uncompacted history.
 //!
 //! ```text
-//! how: 2 bits │ sub: 6 bits │ main, less the one before │ if sub ≥ 63: sub │ if how is Other: created │ version
-//!      one byte             │ varint                    │ varint           │ varint             │ varint
+//! tag: 2 bits │ sub: 6 bits │ main - previous main │ if sub ≥ 63: sub │ if tag is Other: created │ version
+//!          one byte         │ varint               │ varint           │ varint                   │ varint
 //! ```
 
 use crate::index::{Item, Rev};
 use prost::encoding::{decode_varint, encode_varint};
 use smallvec::SmallVec;
 
-/// How a revision follows from the one before it.
+/// Describes how an item's create revision and version derive from the previous item.
 #[derive(Clone, Copy)]
 enum How {
-    /// One more version of the same life.
+    /// An update: the same create revision and the next version.
     Next = 0,
-    /// The first of a life.
+    /// The key was created at this revision, with version 1.
     Born = 1,
     Tombstone = 2,
-    /// Anything else: what a compaction left as the first.
+    /// Both values are stored explicitly, as for the first item left by a compaction.
     Other = 3,
 }
 
-/// A `sub` that does not fit beside the `How`, or is just as great, stands by itself.
+/// Escape value of the 6-bit `sub` field. Sub-revisions of 63 or more follow as a varint.
 const LARGE: i64 = 63;
-/// Bytes of the longest form.
+/// Maximum encoded size of one item, in bytes.
 const LONGEST: usize = 1 + 4 * 10;
 
-/// Packed revisions. Those of most keys fit in here, and take no memory of their own.
+/// A buffer of packed revisions. For most keys it fits inline and needs no heap allocation.
 pub type Packed = SmallVec<[u8; 16]>;
 
 impl How {
@@ -40,7 +40,7 @@ impl How {
     }
 }
 
-/// Adds `item` behind `last`, which is the default if there is none.
+/// Appends `item`, encoded relative to the previous item `last`. Pass `Item::default()` for the first item.
 pub fn push(bytes: &mut Packed, last: &Item, item: &Item) {
     let mut room = [0; LONGEST];
     let how = How::of(last, item);
@@ -59,12 +59,12 @@ pub fn push(bytes: &mut Packed, last: &Item, item: &Item) {
     bytes.extend_from_slice(&room[..len]);
 }
 
-/// The revisions in `bytes`, which [`push`] wrote.
+/// Iterates over the revisions that [`push`] encoded into `bytes`.
 pub fn items(bytes: &[u8]) -> Items<'_> {
     Items { bytes, last: Item::default() }
 }
 
-/// Revisions, ascending.
+/// An iterator over packed revisions in ascending order.
 #[derive(Clone, Debug)]
 pub struct Items<'a> {
     bytes: &'a [u8],
@@ -73,7 +73,7 @@ pub struct Items<'a> {
 
 impl Items<'_> {
     fn number(&mut self) -> i64 {
-        decode_varint(&mut self.bytes).expect("`push` wrote it, and nobody else writes here") as i64
+        decode_varint(&mut self.bytes).expect("packed revisions are written only by `push` and must be valid") as i64
     }
 }
 

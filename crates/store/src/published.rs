@@ -1,4 +1,4 @@
-//! Where the newest state stands: one thread puts it there, any may look, and none waits for another.
+//! A lock-free slot for the latest applied state, with one writer and any number of readers.
 
 use crate::Applied;
 use std::ops::Deref;
@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 #[cfg(not(feature = "interleavings"))]
 type Place = arc_swap::ArcSwap<Applied>;
-/// The checker of interleavings (docs/TESTING.md) can't look into a lock-free pointer: for it the swap is one step, and
-/// other threads run before and after it.
+/// The interleaving tests (docs/TESTING.md) cannot instrument `ArcSwap`, so they use a mutex. A swap is then one atomic step with a scheduling point on each side.
 #[cfg(feature = "interleavings")]
 type Place = shuttle::sync::Mutex<Arc<Applied>>;
 
@@ -17,22 +16,22 @@ pub struct Published(Place);
 
 #[cfg(not(feature = "interleavings"))]
 impl Published {
-    /// Begins with a state.
+    /// Creates a slot with an initial state.
     pub fn new(applied: Arc<Applied>) -> Published {
         Published(Place::from(applied))
     }
 
-    /// A newer state takes the place of the one before, which lives as long as somebody looks at it.
+    /// Publishes a new state. The previous one stays alive as long as a reader holds it.
     pub fn store(&self, applied: Arc<Applied>) {
         self.0.store(applied);
     }
 
-    /// The newest one, to keep.
+    /// Returns an owned reference to the latest state.
     pub fn load_full(&self) -> Arc<Applied> {
         self.0.load_full()
     }
 
-    /// The newest one, for a short look: cheaper than [`Published::load_full`] while few are held at a time.
+    /// Returns a short-lived guard for the latest state. Cheaper than [`Published::load_full`] as long as few guards are held at a time.
     pub fn load(&self) -> impl Deref<Target = Arc<Applied>> + use<> {
         self.0.load()
     }
@@ -40,24 +39,24 @@ impl Published {
 
 #[cfg(feature = "interleavings")]
 impl Published {
-    /// Begins with a state.
+    /// Creates a slot with an initial state.
     pub fn new(applied: Arc<Applied>) -> Published {
         Published(Place::new(applied))
     }
 
-    /// A newer state takes the place of the one before, which lives as long as somebody looks at it.
+    /// Publishes a new state. The previous one stays alive as long as a reader holds it.
     pub fn store(&self, applied: Arc<Applied>) {
-        let before = std::mem::replace(&mut *self.0.lock().expect("nothing panics under it"), applied);
-        // Its last holder may give pages back, which takes another lock.
+        let before = std::mem::replace(&mut *self.0.lock().expect("published state mutex poisoned"), applied);
+        // Drop the old state after unlocking, because releasing its backend view takes another lock.
         drop(before);
     }
 
-    /// The newest one, to keep.
+    /// Returns an owned reference to the latest state.
     pub fn load_full(&self) -> Arc<Applied> {
-        self.0.lock().expect("nothing panics under it").clone()
+        self.0.lock().expect("published state mutex poisoned").clone()
     }
 
-    /// The newest one, for a short look.
+    /// Returns a short-lived guard for the latest state.
     pub fn load(&self) -> impl Deref<Target = Arc<Applied>> + use<> {
         Box::new(self.load_full())
     }

@@ -1,4 +1,4 @@
-//! Buckets and keys of the page store (reference/bbolt-format.md section 6), and the bytes of revisions.
+//! Backend bucket and key names (`server/storage/schema/bucket.go` in Go etcd), and the encoding of revision keys.
 
 use crate::index::Rev;
 
@@ -12,7 +12,7 @@ pub const LEASE: &str = "lease";
 pub const MEMBERS: &str = "members";
 pub const MEMBERS_REMOVED: &str = "members_removed";
 pub const META: &str = "meta";
-/// All buckets, in the order of the file.
+/// All buckets, in the sorted order in which the backend stores them.
 pub const BUCKETS: [&str; 10] =
     [ALARM, AUTH, AUTH_ROLES, AUTH_USERS, CLUSTER, KEY, LEASE, MEMBERS, MEMBERS_REMOVED, META];
 
@@ -25,7 +25,7 @@ pub const STORAGE_VERSION: &[u8] = b"storageVersion";
 pub const CLUSTER_VERSION: &[u8] = b"clusterVersion";
 pub const DOWNGRADE: &[u8] = b"downgrade";
 
-/// `main u64 BE | '_' | sub u64 BE`, and `t` behind a tombstone's.
+/// Encodes a revision as `main u64 BE | '_' | sub u64 BE`, followed by `t` for a tombstone.
 pub fn revision_key(rev: Rev, tombstone: bool) -> Vec<u8> {
     let mut key = Vec::with_capacity(18);
     key.extend_from_slice(&rev.main.to_be_bytes());
@@ -37,7 +37,7 @@ pub fn revision_key(rev: Rev, tombstone: bool) -> Vec<u8> {
     key
 }
 
-/// Reads a key of bucket `key`: revision, and whether it is a tombstone.
+/// Parses a key of the `key` bucket into its revision and tombstone flag.
 pub fn parse_revision(key: &[u8]) -> Option<(Rev, bool)> {
     let tombstone = match key.len() {
         17 => false,

@@ -1,10 +1,10 @@
-//! Which keys a transaction has deleted so far, however many deletes it has: spans that never touch one another.
+//! A set of disjoint key ranges, used to track the keys that a txn deletes.
 
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-/// Where a span ends; the key there is not in it.
+/// The exclusive end of a key range.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum End {
     Before(Bytes),
@@ -12,7 +12,7 @@ pub enum End {
 }
 
 impl End {
-    /// As a request names it: nothing for the key alone, a zero byte for all keys from it on.
+    /// Converts a request's `range_end`. An empty one selects only `key`, and a zero byte selects all keys from `key` onward.
     pub fn of(key: &Bytes, range_end: &Bytes) -> End {
         match range_end.as_ref() {
             [] => End::Before([key, &[0][..]].concat().into()),
@@ -29,12 +29,12 @@ impl End {
     }
 }
 
-/// Beginnings with their ends.
+/// Disjoint, non-adjacent key ranges, as a map from start to end.
 #[derive(Debug, Default)]
 pub struct Spans(BTreeMap<Bytes, End>);
 
 impl Spans {
-    /// Adds one; it holds nothing when it ends before it begins.
+    /// Adds a range, merging it with overlapping or adjacent ones. Ignores an empty or inverted range.
     pub fn add(&mut self, mut begin: Bytes, mut end: End) {
         if !end.is_behind(&begin) {
             return;
@@ -48,12 +48,12 @@ impl Spans {
             && End::Before(next.clone()) <= end
         {
             let next = next.clone();
-            end = end.max(self.0.remove(&next).expect("it was just found"));
+            end = end.max(self.0.remove(&next).expect("the range was just found in the map"));
         }
         self.0.insert(begin, end);
     }
 
-    /// Adds those of others; what is little goes into what is much.
+    /// Adds all ranges of `others`, merging the smaller set into the larger.
     pub fn extend(&mut self, mut others: Spans) {
         if others.0.len() > self.0.len() {
             std::mem::swap(self, &mut others);
@@ -61,7 +61,7 @@ impl Spans {
         others.0.into_iter().for_each(|(begin, end)| self.add(begin, end));
     }
 
-    /// Whether any of these keys is in one of them. Looks at the fewer of the two.
+    /// Returns whether any range contains one of `keys`. Iterates over the smaller of the two sets.
     pub fn meet(&self, keys: &BTreeSet<Bytes>) -> bool {
         if keys.len() < self.0.len() {
             return keys.iter().any(|key| self.contains(key));
@@ -76,7 +76,7 @@ impl Spans {
         self.up_to(key).is_some_and(|(_, end)| end.is_behind(key))
     }
 
-    /// The last one that begins there or before.
+    /// Returns the last range that starts at or before `key`.
     fn up_to(&self, key: &[u8]) -> Option<(&Bytes, &End)> {
         self.0.range::<[u8], _>((Bound::Unbounded, Bound::Included(key))).next_back()
     }
@@ -86,7 +86,7 @@ impl Spans {
 mod tests {
     use super::*;
 
-    /// Every three spans over a few keys, against looking at each of them.
+    /// Compares the merged set with a linear scan for every combination of three ranges over a few keys.
     #[test]
     fn spans_hold_what_each_of_them_holds() {
         let keys: Vec<Bytes> = ["a", "a\0", "b", "c", "d"].map(Bytes::from).to_vec();
@@ -108,7 +108,7 @@ mod tests {
                             "{key:?} in {a:?} {b:?} {c:?}"
                         );
                     }
-                    // Many keys, of which one may be in a span, and few.
+                    // Test `contains_any` with both large and single-key sets, to cover both of its strategies.
                     let outside: BTreeSet<Bytes> = keys.iter().filter(|key| !spans.contains(key)).cloned().collect();
                     assert!(!spans.meet(&outside), "{outside:?} in {a:?} {b:?} {c:?}");
                     for key in keys.iter().filter(|key| spans.contains(key)) {

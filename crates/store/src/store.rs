@@ -1,7 +1,10 @@
-//! The store: owned by the applier, changed by entries only.
+//! The mutable store. The apply thread owns it, and only raft entries change its replicated state.
 //!
-//! Invariants: consistent index and effects move together (same layer, same page-store transaction); an entry at or
-//! below the consistent index changes nothing; what an entry does depends on nothing but the state and the entry.
+//! Invariants:
+//!
+//! - The consistent index and an entry's effects are flushed in the same backend transaction.
+//! - An entry at or below the consistent index has no effect.
+//! - The effect of an entry depends only on the entry and the current state.
 
 use crate::applied::Applied;
 use crate::backend::{Backend, Layer, Record};
@@ -20,30 +23,30 @@ use prost::Message as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A database with greater revisions is refused: a trillion writes later there would be none left.
+/// Highest revision accepted when opening a database. It leaves about a trillion revisions before `i64` overflows.
 pub const REVISION_MAX: i64 = i64::MAX - (1 << 40);
 
-/// How a store is kept.
+/// Store configuration.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// Budget of the page cache, bytes.
+    /// Maximum size of the page cache, in bytes.
     pub cache_bytes: usize,
-    /// Page size of a new file, bytes; `None` = 4096.
+    /// Page size for a new database file, in bytes. Defaults to 4096.
     pub page_size: Option<u32>,
-    /// Bytes; ≤ 0 = no quota.
+    /// Backend quota in bytes. Zero or a negative value disables the quota.
     pub quota_bytes: i64,
-    /// Shorter leases are raised to it, seconds.
+    /// Minimum lease TTL in seconds. Shorter TTLs are raised to it.
     pub min_lease_ttl: i64,
-    /// Learners that the cluster may have: equal at all members, since it decides at apply.
+    /// Maximum number of learners. It must be the same on all members, because it is enforced at apply time.
     pub max_learners: usize,
-    /// Gate LeaseCheckpointPersist: keep remaining TTLs even below cluster version 3.6.
+    /// The `LeaseCheckpointPersist` feature gate: persist remaining TTLs even if the cluster version is below 3.6.
     pub lease_checkpoint_persist: bool,
 }
 
-/// The state machine.
+/// The replicated state machine: keys, leases, auth, alarms and membership.
 pub struct Store {
     pub(crate) s: Applied,
-    /// See `attached.rs`.
+    /// Maps each key that has a lease to the lease ID. See `attached.rs`.
     pub(crate) attached: Tree<Strings, i64>,
     pub(crate) options: Options,
     pub(crate) db: Db,
@@ -51,24 +54,23 @@ pub struct Store {
     path: PathBuf,
     pub(crate) changes: Vec<Change>,
     pub(crate) capture_prev: bool,
-    /// Somebody waits for what the present entry answers.
+    /// Whether a client on this member is waiting for the response to the current entry.
     pub(crate) is_awaited: bool,
     pub(crate) half: Option<crate::apply::Half>,
     pub(crate) counts: Counts,
     pub(crate) compaction: Option<Compaction>,
-    /// Revision of the compaction that follows; of several only the newest, since it covers the others.
+    /// Revision of the queued compaction. Only the latest request is kept, because it covers the earlier ones.
     pub(crate) next_compaction: Option<i64>,
     pub(crate) dirty_bytes: usize,
-    /// Of `dirty_bytes`' kind, on their way into the page store.
+    /// Estimated memory use of the frozen overlay that is being flushed, in bytes.
     frozen_bytes: usize,
-    /// The consistent index as the page store has it, or is about to.
+    /// The consistent index in the backend, or the one that the running flush will write.
     frozen_index: u64,
-    /// Without what a checkpoint under way has written.
+    /// Size of the backend file, excluding the running flush.
     file: FileSize,
 }
 
-/// Sizes of the page store's file as of the view that is read; a commit that is not taken back yet changes nothing,
-/// or its changes would count twice.
+/// Backend sizes as of the store's current view. They are updated only by `finish_flush` and similar calls, so that flushed data is not counted in both the file and the frozen overlay.
 #[derive(Clone, Copy, Debug)]
 struct FileSize {
     size: u64,
@@ -81,10 +83,10 @@ impl FileSize {
     }
 }
 
-/// The consistent index of a database that may be in use; 0 where it has none.
+/// Reads the consistent index of a database without locking it. Returns 0 if it has none.
 ///
 /// # Errors
-/// It can't be read.
+/// Fails if the database cannot be opened or read.
 pub fn stored_index(disk: SharedDisk, path: &Path) -> Result<u64, Error> {
     let options = bolt::Options { read_only: true, unlocked: true, ..bolt::Options::default() };
     let stored = bolt::Db::open(disk, path, options)?.view().get(schema::META.as_bytes(), schema::CONSISTENT_INDEX)?;
@@ -92,10 +94,10 @@ pub fn stored_index(disk: SharedDisk, path: &Path) -> Result<u64, Error> {
 }
 
 impl Store {
-    /// Opens the page store, making buckets that are missing, and reads the whole state back.
+    /// Opens the backend, creates missing buckets and restores the in-memory state.
     ///
     /// # Errors
-    /// The file is locked, damaged, of an unknown schema, or uses a feature that this build lacks.
+    /// Fails if the file is locked or corrupted, has an unknown schema, or uses a feature that this build lacks.
     pub fn open(disk: SharedDisk, path: &Path, options: Options) -> Result<Store, Error> {
         let open = || {
             let db = Db::open(disk.clone(), path, bolt_options(&options))?;
@@ -105,7 +107,7 @@ impl Store {
         open().map_err(|e| e.in_file(path))
     }
 
-    /// A second one of the same file, for comparison; the file stays this one's.
+    /// Loads a second, read-only store from the same file for verification. This store keeps the file lock.
     pub(crate) fn read_again(&self) -> Result<Store, Error> {
         let options = bolt::Options { read_only: true, unlocked: true, ..bolt_options(&self.options) };
         let db = Db::open(self.disk.clone(), &self.path, options)?;
@@ -188,7 +190,7 @@ impl Store {
         self.derive_conf_state();
         for (_, value) in b.pairs(schema::LEASE)? {
             let lease = leasepb::Lease::decode(value).map_err(|e| bad("lease", &e))?;
-            // The minimum follows from this start's election timeout: a lease granted under a shorter one is raised.
+            // The minimum TTL depends on the current election timeout, which may be longer than when the lease was granted.
             let ttl = lease.ttl.max(self.options.min_lease_ttl);
             let kept = crate::applied::Lease { ttl, remaining_ttl: lease.remaining_ttl, keys: Tree::default() };
             self.s.leases.insert(&lease.id, kept);
@@ -198,7 +200,7 @@ impl Store {
 
     fn check_versions(&self) -> Result<(), Error> {
         use api::version::{SERVER, Version};
-        let own = Version::parse(SERVER).expect("a constant");
+        let own = Version::parse(SERVER).expect("the server version constant is valid");
         let newer = |v: &Option<Arc<str>>| {
             v.as_deref().and_then(Version::parse).filter(|v| (v.major, v.minor) > (own.major, own.minor))
         };
@@ -217,11 +219,10 @@ impl Store {
         }
     }
 
-    /// Makes those who are members here what consensus counts them as. Others in `conf` may have been refused when they were
-    /// to be applied.
+    /// Updates or removes stored members so that they match raft's `conf`. IDs that appear only in `conf` are not added, because their conf change may have been rejected at apply time.
     pub fn settle_members(&mut self, conf: &ConfState) {
         if conf.voters.is_empty() {
-            // Nobody could have written anything: it says nothing.
+            // A cluster without voters cannot have committed anything, so this configuration carries no information.
             return;
         }
         let members: Vec<Member> = self.s.members.values().cloned().collect();
@@ -236,8 +237,7 @@ impl Store {
                 "was-learner" = member.is_learner,
                 votes,
                 learns,
-                "the database holds a member otherwise than consensus counts it; it is mended (etcd #19557, #20967). Change no \
-                 members until all others are replaced, too"
+                "repaired a member whose backend record disagrees with the raft configuration (etcd #19557, #20967); do not change the membership until all other members have been replaced too"
             );
             if votes || learns {
                 let member = Member { is_learner: learns, ..member };
@@ -253,12 +253,12 @@ impl Store {
         self.derive_conf_state();
     }
 
-    /// Whether there is such a member.
+    /// Returns whether a member with this ID exists.
     pub fn is_member(&self, id: u64) -> bool {
         self.s.members.contains_key(&id)
     }
 
-    /// The members bucket is the one truth about the configuration.
+    /// Rebuilds the `ConfState` from the `members` bucket, which is the source of truth.
     pub(crate) fn derive_conf_state(&mut self) {
         let ids = |learner: bool| {
             self.s.members.values().filter(|m| m.is_learner == learner).map(|m| m.id).collect::<Vec<_>>()
@@ -284,7 +284,7 @@ impl Store {
             };
             match tombstone || kv.lease == 0 {
                 true => drop(attached.remove(&kv.key)),
-                // A copy: the key is a part of a page.
+                // Copy the key, because it is a slice of a backend page and would keep the page in memory.
                 false => drop(attached.insert(Bytes::copy_from_slice(&kv.key), kv.lease)),
             }
             batch.push(&kv.key, item);
@@ -300,8 +300,7 @@ impl Store {
         self.s.revision = last.max(finished.unwrap_or(1)).max(scheduled.unwrap_or(1));
         if self.s.revision > REVISION_MAX {
             return Err(Error::Fatal(format!(
-                "the database is at revision {}, and few are left: it is damaged, or was restored with too great a \
-                 --bump-revision. Restore it from a snapshot",
+                "the database revision {} is too close to the maximum: the database is corrupted, or was restored with too large a --bump-revision. Restore it from a snapshot",
                 self.s.revision
             )));
         }
@@ -309,7 +308,7 @@ impl Store {
         if scheduled.is_some_and(|s| finished.is_none_or(|f| f < s)) {
             self.begin_compaction(scheduled.unwrap_or(0), None);
         } else if let Some(finished) = finished {
-            // Records that a compaction removed leave nothing in the index; nothing is to be done.
+            // The last compaction finished, so the rebuilt index contains no compacted revisions.
             self.s.compact_revision = finished;
         }
         Ok(())
@@ -327,7 +326,7 @@ impl Store {
         self.s.identity = (cluster_id, member_id);
     }
 
-    /// Whether events are given previous values.
+    /// Returns whether previous values are captured for watch events at apply time.
     pub fn captures_prev(&self) -> bool {
         self.capture_prev
     }
@@ -336,8 +335,7 @@ impl Store {
         self.capture_prev = on;
     }
 
-    /// What the quota bounds: bytes up to the file's high-water mark, or to the one that writing what waits for a
-    /// checkpoint will lead to. That takes free pages first.
+    /// Returns the database size that the quota applies to, in bytes: the expected high-water mark after all pending changes are flushed, assuming that they fill free pages first.
     pub fn size(&self) -> i64 {
         self.file.size.max(self.file.in_use + self.content_bytes()) as i64
     }
@@ -351,27 +349,27 @@ impl Store {
         (active.content_bytes() + frozen.content_bytes()) as u64
     }
 
-    /// Whether anything was applied that no checkpoint has seen.
+    /// Returns whether there are applied changes that no flush has picked up yet.
     pub fn is_ahead(&self) -> bool {
         self.s.index != self.frozen_index || !self.s.backend.active.is_empty()
     }
 
-    /// Bytes that the changes which wait for a checkpoint will take in the page store; deletions take none.
+    /// Returns the number of bytes that the next flush will add to the backend. Deletions count as zero.
     pub fn new_bytes(&self) -> usize {
         self.s.backend.active.content_bytes()
     }
 
-    /// Memory for changes that wait for a checkpoint, at most: what was replaced or deleted meanwhile counts, too.
+    /// Returns an upper bound on the memory used by changes that await a flush, in bytes. It includes values that have since been overwritten or deleted.
     pub fn overlay_bytes(&self) -> usize {
         self.dirty_bytes
     }
 
-    /// … with those that a checkpoint is writing.
+    /// Returns `overlay_bytes` plus the size of the changes that are currently being flushed.
     pub fn unwritten_bytes(&self) -> usize {
         self.dirty_bytes + self.frozen_bytes
     }
 
-    /// The members, as raft counts them.
+    /// Returns the raft configuration of the current members.
     pub fn conf_state(&self) -> &ConfState {
         &self.s.conf_state
     }
@@ -380,10 +378,10 @@ impl Store {
         self.s.header()
     }
 
-    /// The state and the changes since the last publication.
+    /// Returns an immutable copy of the state, and the changes since the previous call.
     pub fn publish(&mut self) -> (Arc<Applied>, Vec<Change>) {
         let is_whole = self.half.as_ref().is_none_or(crate::apply::Half::is_untouched);
-        assert!(is_whole, "nobody sees half of a request's work");
+        assert!(is_whole, "cannot publish a partially applied entry");
         (Arc::new(self.s.clone()), std::mem::take(&mut self.changes))
     }
 
@@ -413,7 +411,7 @@ impl Store {
         }
     }
 
-    /// The version that all members have at least, once they agreed on one.
+    /// Returns the cluster version, the minimum version across all members, once it has been decided.
     pub fn cluster_version(&self) -> Option<&str> {
         self.s.cluster_version()
     }
@@ -423,52 +421,52 @@ impl Store {
         &self.s.downgrade
     }
 
-    /// The schema's version, if it has one.
+    /// Returns the storage schema version, if one is recorded.
     pub fn storage_version(&self) -> Option<&str> {
         self.s.storage_version.as_deref()
     }
 
-    /// Writes the schema's version; local, not replicated. 3.5 has no field for it.
+    /// Sets the storage schema version on this member only. `None` removes the field, which the 3.5 schema does not have.
     pub fn set_storage_version(&mut self, version: Option<&str>) {
         self.s.storage_version = version.map(Into::into);
         let bytes = version.map(|version| Bytes::copy_from_slice(version.as_bytes()));
         self.set(schema::META, schema::STORAGE_VERSION, bytes);
     }
 
-    /// raft's configuration after a conf change; kept beside the members it was derived from.
+    /// Stores raft's `ConfState` after a conf change, to be flushed together with the membership change.
     pub fn set_conf_state(&mut self, state: &ConfState) {
         let json = ConfStateJson { voters: state.voters.clone(), learners: state.learners.clone(), auto_leave: false };
         self.set(schema::META, schema::CONF_STATE, Some(crate::members::go_json(&json).into()));
         self.s.conf_state = Arc::new(state.clone());
     }
 
-    /// What was done since it was opened.
+    /// Returns the operation counters.
     pub fn counts(&self) -> &Counts {
         &self.counts
     }
 
-    /// Goes on counting where another store left off: this one takes its place, and what is shown never goes back.
+    /// Copies the counters of the store that this one replaces, so that metrics never decrease.
     pub fn count_on(&mut self, from: &Counts) {
         self.counts = from.clone();
     }
 
-    // ---- checkpoint ------------------------------------------------------------------------------------------
+    // ---- flush -----------------------------------------------------------------------------------------------
 
-    /// Freezes what waits for the page store; `None` when nothing does. One at a time.
+    /// Freezes the pending changes and returns a job that flushes them, or `None` if there are none. Only one flush may be in progress.
     pub fn freeze(&mut self) -> Option<Checkpoint> {
         self.freeze_and_sweep(None)
     }
 
-    /// The same; and if a compaction [has come to the records](crate::Phase::Records), the checkpoint goes so far with it.
+    /// Like `freeze`, but if a compaction is in its records phase, the flush also deletes compacted records up to `limit`.
     pub fn freeze_and_sweep(&mut self, limit: Option<SweepLimit>) -> Option<Checkpoint> {
-        assert!(!self.is_half_way(), "a crash must not leave half of a request's work");
+        assert!(!self.is_half_way(), "cannot flush a partially applied entry");
         let sweep = limit.and_then(|limit| self.compaction.as_ref()?.sweep(limit));
-        // The consistent index moves in the layer that holds the effects, also for entries without any.
+        // The consistent index is written to the same layer as the entries' effects. It must advance even if they had none.
         if !self.is_ahead() && sweep.is_none() {
             return None;
         }
         let index_before = std::mem::replace(&mut self.frozen_index, self.s.index);
-        assert!(self.s.backend.frozen.is_empty(), "one checkpoint at a time");
+        assert!(self.s.backend.frozen.is_empty(), "another flush is in progress");
         failpoint::point!("commitBeforePreCommitHook");
         self.set(schema::META, schema::CONSISTENT_INDEX, Some(self.s.index.to_be_bytes().to_vec().into()));
         if self.s.term > 0 {
@@ -484,7 +482,7 @@ impl Store {
         Some(Checkpoint { layer, db: self.db.clone(), index_before, sweep, swept: None })
     }
 
-    /// The checkpoint found no room, and wrote nothing: what it was to write waits again, below what came meanwhile.
+    /// Reverts `freeze` after a flush failed on a full disk. The frozen changes return to the active overlay, under any newer changes.
     pub fn thaw(&mut self, checkpoint: Checkpoint) {
         let Checkpoint { layer, index_before, .. } = checkpoint;
         self.s.backend.frozen = Layer::default();
@@ -492,11 +490,11 @@ impl Store {
         self.s.backend.active.overlay(&newer);
         self.dirty_bytes += std::mem::take(&mut self.frozen_bytes);
         self.frozen_index = index_before;
-        // The attempt may have made empty commits: pages that they freed must not wait for this state's view.
+        // The failed flush may have made empty commits. Refresh the view so that it does not pin the pages they freed.
         self.read_from_file();
     }
 
-    /// The checkpoint is durable: reads go to the page store from now on.
+    /// Completes a durable flush: drops the frozen overlay and reads its changes from the backend from now on.
     pub fn checkpointed(&mut self, checkpoint: Checkpoint) -> Result<(), Error> {
         if let Some(swept) = checkpoint.swept {
             self.note_swept(swept);
@@ -507,7 +505,7 @@ impl Store {
         Ok(())
     }
 
-    /// Work for a defragmentation, to be run while no checkpoint runs.
+    /// Returns a defrag job. It must not run concurrently with a flush.
     pub fn defragment(&self) -> Defragment {
         let mut tmp = self.path.clone().into_os_string();
         tmp.push(".tmp.defrag");
@@ -521,7 +519,7 @@ impl Store {
         }
     }
 
-    /// The compacted file took the old one's place.
+    /// Switches to the defragmented file if the job succeeded.
     pub fn defragmented(&mut self, done: Defragment) -> Result<(), Error> {
         if let Some(db) = done.made {
             self.db = db;
@@ -530,14 +528,14 @@ impl Store {
         Ok(())
     }
 
-    /// Reads see the newest commit from now on.
+    /// Points reads at the latest backend commit.
     fn read_from_file(&mut self) {
         self.s.backend.view = self.db.view();
         self.file = FileSize::of(&self.db);
     }
 }
 
-/// A file that has them all is not written to: an open that is going to be refused changes nothing.
+/// Creates missing buckets. Writes nothing if all exist, so that a database that is later rejected stays unmodified.
 fn create_buckets(db: &Db) -> Result<(), Error> {
     let there = db.view().buckets()?;
     if schema::BUCKETS.iter().all(|bucket| there.iter().any(|name| name == bucket.as_bytes())) {
@@ -555,29 +553,29 @@ fn bolt_options(options: &Options) -> bolt::Options {
 }
 
 pub(crate) fn bad(what: &str, e: &dyn std::fmt::Display) -> Error {
-    Error::Fatal(format!("bucket {what} holds a value that can't be read: {e}"))
+    Error::Fatal(format!("cannot decode a value in bucket {what}: {e}"))
 }
 
 fn json_value<T: serde::de::DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T, Error> {
     serde_json::from_slice(bytes).map_err(|e| bad(what, &e))
 }
 
-/// A frozen layer on its way into the page store.
+/// A job that writes a frozen overlay to the backend.
 #[derive(Debug)]
 pub struct Checkpoint {
     layer: Layer,
     db: Db,
-    /// The store's frozen index when it was made.
+    /// The store's `frozen_index` before this flush, restored if the flush is aborted.
     index_before: u64,
     sweep: Option<Sweep>,
     swept: Option<Swept>,
 }
 
 impl Checkpoint {
-    /// Writes everything in one transaction, at the pace of others.
+    /// Writes all changes in one backend transaction, calling `yield_hook` between steps.
     ///
     /// # Errors
-    /// Refused: the disk is full; the page store is as it was. Fatal: the disk failed.
+    /// Returns `Refused` if the disk is full, which leaves the backend's contents unchanged, and `Fatal` on other I/O errors.
     pub fn run(&mut self, pace: Pace<'_>) -> Result<(), Error> {
         match self.write(pace) {
             Err(Error::Refused(_)) => self.write_again(pace),
@@ -585,12 +583,12 @@ impl Checkpoint {
         }
     }
 
-    /// What it did for a compaction, once it has run.
+    /// Returns the compaction progress that `run` made, if any.
     pub fn swept(&self) -> Option<&Swept> {
         self.swept.as_ref()
     }
 
-    /// With the pages that the last two commits freed: empty ones make them usable.
+    /// Retries the write after two empty commits, which make the pages freed by the last two commits reusable.
     fn write_again(&mut self, pace: Pace<'_>) -> Result<(), Error> {
         for _ in 0..2 {
             commit(self.db.begin()?, pace)?;
@@ -613,7 +611,7 @@ impl Checkpoint {
                 None => drop(tx.delete(bucket.as_bytes(), key)?),
             }
         }
-        // Behind the puts: what goes of them is never written.
+        // Sweep after the puts, so that new records that are already compacted never reach the disk.
         let swept = self.sweep.as_ref().map(|sweep| sweep.run(&mut tx, pace)).transpose()?;
         let is_batch = swept.as_ref().is_some_and(|swept| swept.finished().is_none());
         if is_batch {
@@ -630,7 +628,7 @@ impl Checkpoint {
     }
 }
 
-/// A full disk refuses; all else is fatal.
+/// Commits `tx`, mapping a full disk to `Refused` and any other error to `Fatal`.
 fn commit(tx: bolt::WriteTx, pace: Pace<'_>) -> Result<(), Error> {
     match tx.commit_paced(pace) {
         Err(e @ bolt::Error::NoRoom { .. }) => Err(api::Error::Other(e.to_string().into()).into()),
@@ -638,7 +636,7 @@ fn commit(tx: bolt::WriteTx, pace: Pace<'_>) -> Result<(), Error> {
     }
 }
 
-/// A copy of the page store without free pages, made beside it and renamed over it.
+/// A job that copies the backend to a temporary file without free pages, then renames the copy over the original.
 #[derive(Debug)]
 pub struct Defragment {
     disk: SharedDisk,
@@ -659,15 +657,15 @@ impl std::fmt::Debug for Store {
 }
 
 impl Defragment {
-    /// Copies, syncs and renames. Readers and writers go on meanwhile.
+    /// Copies, syncs and renames the database. Reads and writes continue in the meantime.
     ///
     /// # Errors
-    /// Refused, as in Go etcd: the copy could not be made (no space, say); the old file stays. Fatal: the rename failed.
+    /// Returns `Refused` if the copy fails, for example on a full disk. As in Go etcd, the old file stays in use. Returns `Fatal` if the rename fails.
     pub fn run(&mut self, pace: Pace<'_>) -> Result<(), Error> {
         let db = match self.copy(pace).map_err(|e| e.in_file(&self.tmp)) {
             Ok(db) => db,
             Err(e) => {
-                // What can't be removed now is removed by the next defragmentation or start.
+                // If the removal fails, the next defrag or restart deletes the file.
                 let _left = self.disk.remove_file(&self.tmp);
                 return Err(Error::Refused(api::Error::Other(e.to_string().into())));
             }

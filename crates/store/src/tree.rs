@@ -1,14 +1,11 @@
-//! A persistent B+tree: clones cost nothing and never change; the owner mutates in place what no clone shares.
+//! A persistent (copy-on-write) B+tree. Cloning is O(1), and later changes do not affect a clone. Unshared nodes are mutated in place.
 //!
 //! ```text
-//! Inner: lows [a  k  r]  weights [3 2 4]  children ─┐ Column: shared base ◄── few changes of one's own
+//! Inner: lows [a  k  r]  weights [3 2 4]  children ─┐ Column: shared base ◄── a few private changes
 //! Leaf:  keys [a  c  f]  values ──────────────────── ┘
 //! ```
 //!
-//! Each inner node keeps the weight of its subtrees, so counting a range takes O(log n). A node that a clone holds is
-//! copied on the way down, so a batch of changes after a publication copies each touched node once. That copy is what a
-//! write costs most, so it is made cheap: keys change only with their number and are shared until then; values and
-//! children are [`Column`]s, of which a copy shares all but a few.
+//! Each inner node stores the weights of its subtrees, so counting a range takes O(log n). A write copies the shared nodes on its path, so a batch of changes after a clone copies each affected node once. That copy dominates the cost of a write, so it is kept cheap: keys stay shared until one is added or removed, and values and children are [`Column`]s, whose clones share most elements.
 
 use std::iter::Peekable;
 use std::sync::Arc;
@@ -21,24 +18,24 @@ pub use keys::{Keys, Strings};
 
 const MAX: usize = 64;
 const MIN: usize = MAX / 4;
-/// What is left in a node that keys in ascending order have filled: nearly all, for few will ever come between them.
+/// Number of entries that stay in the left node when ascending inserts cause a split. It is nearly full, because few keys will be inserted there later.
 const LEFT_BEHIND: usize = MAX - MAX / 8;
 
-/// Room for `more` elements. Doubling, as `Vec` does it, would leave a third of the index's memory unused.
+/// Reserves capacity for `more` elements in multiples of `step`. `Vec`'s default doubling would waste a third of the index's memory.
 fn make_room<T>(elements: &mut Vec<T>, more: usize, step: usize) {
     if elements.capacity() - elements.len() < more {
         elements.reserve_exact(more.next_multiple_of(step));
     }
 }
 
-/// Splits where [`make_room`] would have it: neither half keeps room that it will not need.
+/// Splits the vector at `at`, leaving no spare capacity in either half.
 fn split_off<T>(elements: &mut Vec<T>, at: usize) -> Vec<T> {
     let right = elements.split_off(at);
     elements.shrink_to_fit();
     right
 }
 
-/// What an entry counts for in [`Tree::weight_before`].
+/// Gives a value the weight that [`Tree::weight_before`] sums.
 pub trait Weigh {
     fn weight(&self) -> usize {
         0
@@ -57,30 +54,30 @@ struct Leaf<K, V> {
     values: Column<V>,
 }
 
-/// One element each for every child.
+/// An inner node, as parallel arrays with one element per child.
 #[derive(Clone, Debug)]
 struct Inner<K, V> {
-    /// At most the smallest key below.
+    /// A lower bound on the keys of each child.
     lows: Arc<K>,
     weights: Vec<usize>,
     children: Column<Arc<Node<K, V>>>,
 }
 
-/// A child on its way into a parent.
+/// A node and its weight, ready to be inserted into a parent.
 struct Branch<K, V> {
     weight: usize,
     node: Node<K, V>,
 }
 
-/// What an update did to a node.
+/// The result of updating one key in a subtree.
 struct Updated<R> {
     result: R,
     added: bool,
-    /// The value's weight before and after.
+    /// The value's weight before and after the update.
     weights: (usize, usize),
 }
 
-/// An ordered map.
+/// A persistent ordered map.
 #[derive(Clone, Debug)]
 pub struct Tree<K, V> {
     root: Arc<Node<K, V>>,
@@ -94,7 +91,7 @@ impl<K: Keys, V> Default for Tree<K, V> {
 }
 
 impl<K, V> Tree<K, V> {
-    /// Drops it a leaf at a time, with a `step` after each that no clone shares.
+    /// Drops the tree one leaf at a time, calling `step` after freeing each leaf that no clone shares.
     pub fn dismantle(self, step: &dyn Fn()) {
         Node::dismantle(self.root, step);
     }
@@ -126,7 +123,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Leaf<K, V> {
 
     fn update<R>(&mut self, key: &K::Key, change: impl FnOnce(&mut Option<V>) -> R) -> Updated<R> {
         let found = self.keys.search(key);
-        // Taken out, not cloned: a second owner would make the change copy what it need not.
+        // Move the value out instead of cloning it, because a second reference would trigger a needless copy-on-write.
         let mut value = found.ok().map(|at| std::mem::take(self.values.get_mut(at)));
         let before = value.as_ref().map_or(0, Weigh::weight);
         let result = change(&mut value);
@@ -191,7 +188,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Inner<K, V> {
         updated
     }
 
-    /// Changes `key`'s value and those of the keys that follow in the same child.
+    /// Updates `key` and the following items that belong to the same child. Returns the number of keys added.
     fn update_ascending<'k, T>(
         &mut self,
         key: &'k K::Key,
@@ -238,7 +235,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Inner<K, V> {
         Some(removed)
     }
 
-    /// Joins a small child with its right neighbour when both fit into one.
+    /// Merges the child at `left` with its right sibling if they fit in one node.
     fn merge(&mut self, left: usize) {
         let len = |at: usize| self.children.get(at).len();
         if left + 1 >= self.children.len() || len(left) + len(left + 1) > MAX {
@@ -283,7 +280,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Node<K, V> {
         }
     }
 
-    /// Changes the key's value. The node may be one too long then.
+    /// Updates the value of `key`. The node may then exceed `MAX` by one entry.
     fn update<R>(&mut self, key: &K::Key, change: impl FnOnce(&mut Option<V>) -> R) -> Updated<R> {
         match self {
             Node::Leaf(leaf) => leaf.update(key, change),
@@ -291,8 +288,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Node<K, V> {
         }
     }
 
-    /// Changes the values of all keys below `end`, or of as many as it takes to be too long (by two at most). Answers how
-    /// many were added.
+    /// Applies the items with keys below `end`, stopping early once the node exceeds `MAX` (by at most two). Returns the number of keys added.
     fn update_ascending<'k, T>(
         &mut self,
         end: Option<&K::Key>,
@@ -314,8 +310,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Node<K, V> {
         added
     }
 
-    /// The right part of a node that is too long: half of it, or what keys in ascending order, of which `newest` is the last
-    /// one or the next, will go on to fill.
+    /// Splits an overfull node and returns the right part. `newest` is the last or next inserted key. If it indicates ascending inserts, the left node stays nearly full; otherwise the node is split in half.
     fn split_if_full(&mut self, newest: Option<&K::Key>) -> Option<Branch<K, V>> {
         if self.len() <= MAX {
             return None;
@@ -332,7 +327,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Node<K, V> {
         Some(Branch { weight: node.weight(), node })
     }
 
-    /// Splits a root that is too long, and makes the halves' parent the root.
+    /// Splits an overfull root and adds a new root above the two parts.
     fn grow_if_full(&mut self, newest: Option<&K::Key>) {
         if let Some(right) = self.split_if_full(newest) {
             let node = std::mem::take(self);
@@ -345,7 +340,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Node<K, V> {
         FLOOR_STEPS.set(FLOOR_STEPS.get() + 1);
         match self {
             Node::Leaf(leaf) => leaf.keys.up_to(key).checked_sub(1).map(|at| (leaf.keys.get(at), leaf.values.get(at))),
-            // A child's `low` may be below its smallest key: then the answer ends the child before.
+            // A child's lower bound can be less than its smallest key. The result is then the last entry of the previous child.
             Node::Inner(inner) => (0..inner.lows.up_to(key)).rev().find_map(|at| inner.children.get(at).floor(key)),
         }
     }
@@ -367,7 +362,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Tree<K, V> {
         self.len == 0
     }
 
-    /// Sum of all weights.
+    /// Returns the total weight of all values.
     pub fn weight(&self) -> usize {
         self.root.weight()
     }
@@ -382,7 +377,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Tree<K, V> {
         }
     }
 
-    /// Lets `change` set the key's value, given the old one; answers what `change` answers.
+    /// Calls `change` to insert or modify the value of `key`, and returns its result.
     pub fn update<R>(&mut self, key: &K::Key, change: impl FnOnce(&mut Option<V>) -> R) -> R {
         let root = Arc::make_mut(&mut self.root);
         let updated = root.update(key, change);
@@ -391,7 +386,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Tree<K, V> {
         updated.result
     }
 
-    /// The same for many keys, ascending (each as often as it likes): the way down is walked once for neighbours.
+    /// Like `update`, for many keys in ascending order, with duplicates allowed. Adjacent keys share one tree traversal.
     pub fn update_ascending<'k, T>(
         &mut self,
         items: impl Iterator<Item = (&'k K::Key, T)>,
@@ -430,7 +425,7 @@ impl<K: Keys, V: Clone + Weigh + Default> Tree<K, V> {
         }
     }
 
-    /// Weight of all keys below `key`.
+    /// Returns the total weight of the entries with keys less than `key`.
     pub fn weight_before(&self, key: &K::Key) -> usize {
         let mut node = &*self.root;
         let mut sum = 0;
@@ -449,12 +444,12 @@ impl<K: Keys, V: Clone + Weigh + Default> Tree<K, V> {
         }
     }
 
-    /// The pair with the greatest key at or below `key`.
+    /// Returns the entry with the greatest key at or below `key`.
     pub fn floor(&self, key: &K::Key) -> Option<(&K::Key, &V)> {
         self.root.floor(key)
     }
 
-    /// All pairs from `key` on, ascending.
+    /// Iterates in ascending order over the entries from `key` onward.
     pub fn range_from(&self, key: &K::Key) -> Iter<'_, K, V> {
         let mut iter = Iter { stack: Vec::new() };
         let mut node = &*self.root;
@@ -473,13 +468,13 @@ impl<K: Keys, V: Clone + Weigh + Default> Tree<K, V> {
         }
     }
 
-    /// All pairs, ascending.
+    /// Iterates over all entries in ascending key order.
     pub fn iter(&self) -> Iter<'_, K, V> {
         Iter { stack: vec![(&*self.root, 0)] }
     }
 }
 
-/// Pairs in ascending order.
+/// An iterator over a tree's entries in ascending key order.
 #[derive(Debug)]
 pub struct Iter<'a, K, V> {
     stack: Vec<(&'a Node<K, V>, usize)>,
@@ -507,7 +502,7 @@ thread_local! {
     static FLOOR_STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }
 
-/// Nodes that [`Tree::floor`] has looked at on this thread: what tests bound.
+/// Returns the number of nodes that [`Tree::floor`] has visited on this thread, so that tests can bound lookup cost.
 #[cfg(test)]
 pub fn floor_steps() -> usize {
     FLOOR_STEPS.get()
@@ -531,16 +526,16 @@ mod tests {
         let (old, new) = (Arc::new(1), Arc::new(2));
         let mut tree = Tree::<Vec<i64>, Arc<u64>>::default();
         (0..10_000).for_each(|key| drop(tree.insert(&key, old.clone())));
-        tree.clone().dismantle(&|| panic!("all is shared"));
+        tree.clone().dismantle(&|| panic!("a fully shared clone must not free any leaf"));
         let before = tree.clone();
         (0..5000).for_each(|key| drop(tree.insert(&key, new.clone())));
         let left = std::cell::Cell::new(Arc::strong_count(&old));
         before.dismantle(&|| {
             let now = Arc::strong_count(&old);
-            assert!(left.replace(now) - now <= MAX, "more than a leaf in one step");
+            assert!(left.replace(now) - now <= MAX, "one step freed more than one leaf");
         });
-        assert_eq!(Arc::strong_count(&old), left.get(), "nothing behind the last step");
-        assert!(left.get() < 6000, "{} are left", left.get());
+        assert_eq!(Arc::strong_count(&old), left.get(), "values were freed after the last step");
+        assert!(left.get() < 6000, "{} old values are still referenced", left.get());
         assert!(tree.iter().map(|(_, value)| **value).eq((0..10_000).map(|key| if key < 5000 { 2 } else { 1 })));
     }
 
@@ -585,7 +580,7 @@ mod tests {
         }
     }
 
-    /// Its values are counted.
+    /// A value whose live copies can be counted through an `Arc`'s reference count.
     #[derive(Clone, Debug, Default)]
     struct Counted(Option<Arc<()>>);
 
@@ -595,7 +590,7 @@ mod tests {
         }
     }
 
-    /// Each key of as many is put, a clone is taken of every 100th state, and the one before it dropped.
+    /// Builds a tree from `keys`, replacing a held clone every 100 inserts to simulate publishing.
     fn grown(keys: impl Iterator<Item = u64>, counter: &Arc<()>) -> Tree<Vec<u64>, Counted> {
         let mut tree = Tree::default();
         let mut published: Tree<Vec<u64>, Counted> = Tree::default();
@@ -609,7 +604,7 @@ mod tests {
         tree
     }
 
-    /// Spreads numbers below 2^17, each once.
+    /// Permutes the numbers below 2^17.
     fn spread(n: u64) -> u64 {
         n * 40_503 % (1 << 17)
     }

@@ -1,5 +1,4 @@
-//! What is left of etcd's v2 store: requests that 3.5 members wrote to the log, and the JSON inside `.snap` files that
-//! 3.5 and 3.6 need to start (reference/wal-format.md section 3).
+//! Compatibility with etcd's v2 store: translates the v2 requests that 3.5 members wrote to the raft log, and produces the JSON in `.snap` files that 3.5 and 3.6 need at startup.
 
 use crate::Applied;
 use crate::members::{Member, go_json};
@@ -17,7 +16,7 @@ struct Attributes {
     client_urls: Option<Vec<String>>,
 }
 
-/// Reads id, method, path and value of a v2 `Request` (fields 1 to 4).
+/// Parses the ID, method, path and value of a v2 `Request` (fields 1 to 4).
 fn parse(mut data: &[u8]) -> Option<(u64, String, String, String)> {
     let mut id = 0;
     let mut texts = [String::new(), String::new(), String::new()];
@@ -37,8 +36,7 @@ fn parse(mut data: &[u8]) -> Option<(u64, String, String, String)> {
     ["PUT", "POST", "DELETE", "QGET", "SYNC", "GET"].contains(&method.as_str()).then_some((id, method, path, value))
 }
 
-/// A v2 request as the v3 request that 3.6 makes of it; `None` when the bytes are no v2 request. Requests that mean
-/// nothing today (the v2 key space) become an empty one.
+/// Translates a v2 request to its v3 equivalent, as etcd 3.6 does. Requests on the v2 key space become no-ops. Returns `None` if the data is not a v2 request.
 pub(crate) fn translate(data: &Bytes) -> Option<pb::InternalRaftRequest> {
     let (id, method, path, value) = parse(data)?;
     let header = Some(pb::RequestHeader { id, ..Default::default() });
@@ -61,7 +59,7 @@ pub(crate) fn translate(data: &Bytes) -> Option<pb::InternalRaftRequest> {
     Some(request)
 }
 
-/// Numbers the nodes of the v2 tree: each has the index of the operation that made it.
+/// Builds the nodes of a v2 store tree, assigning each the next store index.
 struct TreeBuilder {
     index: u64,
 }
@@ -100,7 +98,7 @@ impl TreeBuilder {
     }
 }
 
-/// The membership as a v2 store, for a `.snap` file.
+/// Encodes the cluster membership as v2 store JSON for a `.snap` file.
 pub fn v2_snapshot_json(applied: &Applied) -> Vec<u8> {
     const EVENTS: usize = 1000;
     let mut tree = TreeBuilder { index: 0 };
@@ -136,7 +134,7 @@ pub fn v2_snapshot_json(applied: &Applied) -> Vec<u8> {
     go_json(&store).into_bytes()
 }
 
-/// Counters of the v2 store, as its JSON names them.
+/// JSON field names of the v2 store's counters.
 const STATS: [&str; 16] = [
     "getsSuccess",
     "getsFail",

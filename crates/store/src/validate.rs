@@ -1,4 +1,4 @@
-//! What a request must satisfy before it is proposed (reference/semantics.md 2, 3, 5; errors.md).
+//! Request validation before proposal, following Go etcd's `server/etcdserver/api/v3rpc/key.go`, and quota costs.
 
 use crate::spans::{End, Spans};
 use api::pb::etcdserverpb as pb;
@@ -7,9 +7,9 @@ use bytes::Bytes;
 use pb::request_op::Request as Op;
 use std::collections::BTreeSet;
 
-/// What a lease costs against the quota, bytes.
+/// Quota cost of a lease grant, in bytes.
 pub const LEASE_GRANT_COST: i64 = 64;
-/// What a key costs beside its bytes.
+/// Quota cost of a put in addition to its key and value, in bytes.
 const KV_OVERHEAD: i64 = 256;
 
 pub fn check_range(r: &pb::RangeRequest) -> Result<(), Error> {
@@ -37,19 +37,19 @@ pub fn check_delete_range(r: &pb::DeleteRangeRequest) -> Result<(), Error> {
     if r.key.is_empty() { Err(Error::EmptyKey) } else { Ok(()) }
 }
 
-/// Bytes of a name, which is a key of the page store and can't be longer. Go's members end when they write one that is.
+/// Maximum length of a user or role name in bytes, which is the backend's key size limit. Go etcd members crash when they write a longer one.
 const NAME_MAX: usize = 32_768;
 
-/// The name of a user or a role that is to be added.
+/// Checks the name length of a new user or role.
 pub fn check_name(name: &str) -> Result<(), Error> {
     if name.len() <= NAME_MAX {
         return Ok(());
     }
-    let text = format!("etcdserver: a name of {} bytes is too long, {NAME_MAX} are possible", name.len());
+    let text = format!("etcdserver: a name of {} bytes is too long; the maximum is {NAME_MAX} bytes", name.len());
     Err(Error::Coded(Code::InvalidArgument, text.into()))
 }
 
-/// Budget, keys and options of every level and branch, then duplicate keys.
+/// Validates a txn: first the operation limit, keys and options in every branch and nested txn, then duplicate keys.
 pub fn check_txn(r: &pb::TxnRequest, budget: usize) -> Result<(), Error> {
     check_txn_level(r, budget)?;
     check_intervals(&r.success)?;
@@ -79,13 +79,12 @@ struct Touched {
     deletes: Spans,
 }
 
-/// The duplicate-key rule with its known gaps (semantics 5.7): a nested put is checked against the parent's deletes and
-/// those of earlier siblings only.
+/// Rejects txns that modify a key twice, with the same gaps as Go etcd's `checkIntervals`: a nested put is checked only against the deletes of its parent and of earlier siblings.
 fn check_intervals(ops: &[pb::RequestOp]) -> Result<Touched, Error> {
     let mut all = Touched::default();
     for op in ops {
         if let Some(Op::RequestDeleteRange(r)) = &op.request {
-            // As upstream, "from key on" is never seen to overlap.
+            // As in Go etcd, an open-ended delete never counts as overlapping a put.
             match End::of(&r.key, &r.range_end) {
                 End::Never => {}
                 end => all.deletes.add(r.key.clone(), end),
@@ -114,7 +113,7 @@ fn check_intervals(ops: &[pb::RequestOp]) -> Result<Touched, Error> {
     Ok(all)
 }
 
-/// Adds keys to others, the few to the many: transactions may lie deep in one another. Whether no key is in both.
+/// Merges `more` into `all` and returns whether they were disjoint. Moves the smaller set into the larger, to keep deeply nested txns cheap.
 fn merge(all: &mut BTreeSet<Bytes>, mut more: BTreeSet<Bytes>) -> bool {
     if more.len() > all.len() {
         std::mem::swap(all, &mut more);
@@ -124,26 +123,25 @@ fn merge(all: &mut BTreeSet<Bytes>, mut more: BTreeSet<Bytes>) -> bool {
     all.len() == sum
 }
 
-/// Whether it has more operations than it may, in itself or in those in it: that is seen before anybody looks at all of them.
+/// Returns whether the txn or a nested txn exceeds the operation limit. This cheap check can run before all operations are inspected.
 pub fn is_oversized(r: &pb::TxnRequest, budget: usize) -> bool {
     let ops = r.compare.len().max(r.success.len()).max(r.failure.len());
     let within = |op: &pb::RequestOp| matches!(&op.request, Some(Op::RequestTxn(r)) if is_oversized(r, budget - ops));
     ops > budget || r.success.iter().chain(&r.failure).any(within)
 }
 
-/// Every op of both branches, at the top level, is a range.
+/// Returns whether every top-level operation in both branches is a range.
 pub fn is_read_only(r: &pb::TxnRequest) -> bool {
     r.success.iter().chain(&r.failure).all(|op| matches!(op.request, Some(Op::RequestRange(_))))
 }
 
-/// Somebody said that stale answers will do: there are ranges, and all are serializable. (In Go a txn without ops counts as
-/// serializable: what its compares say may be stale without anybody having asked for that. Not here: docs/COMPAT.md.)
+/// Returns whether the txn has at least one operation and all are serializable ranges. Go etcd also treats a txn without operations as serializable, so its compares can be stale although the client did not request that. See docs/COMPAT.md.
 pub fn is_serializable(r: &pb::TxnRequest) -> bool {
     let mut ops = r.success.iter().chain(&r.failure).peekable();
     ops.peek().is_some() && ops.all(|op| matches!(&op.request, Some(Op::RequestRange(r)) if r.serializable))
 }
 
-/// What a log entry's request costs against the quota: nothing, if it brings no data.
+/// Returns the quota cost of a request in bytes, which is 0 if it adds no data.
 pub fn cost(r: &pb::InternalRaftRequest) -> i64 {
     r.put.as_ref().map_or(0, put_cost)
         + r.txn.as_ref().map_or(0, txn_cost)
@@ -154,7 +152,7 @@ pub fn put_cost(r: &pb::PutRequest) -> i64 {
     KV_OVERHEAD + (r.key.len() + r.value.len()) as i64
 }
 
-/// The dearer branch; nested txns included.
+/// Returns the quota cost of the txn's more expensive branch, including nested txns.
 pub fn txn_cost(r: &pb::TxnRequest) -> i64 {
     let branch = |ops: &[pb::RequestOp]| {
         let cost = |op: &pb::RequestOp| match &op.request {

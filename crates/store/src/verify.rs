@@ -1,5 +1,4 @@
-//! What must be true of a state, checked the long way: for `ETCD_VERIFY`, and for tests. Each check looks at everything,
-//! so that production does not pay for it.
+//! Exhaustive invariant checks for `ETCD_VERIFY` and tests. Each check scans the whole state, so they do not run in production by default.
 
 use crate::applied::{Applied, Lease, decode_kv};
 use crate::auth::Auth;
@@ -11,32 +10,31 @@ use prost::Message;
 use std::collections::BTreeSet;
 
 pub(crate) fn broken<T>(what: String) -> Result<T, Error> {
-    Err(Error::Fatal(format!("an invariant does not hold: {what}")))
+    Err(Error::Fatal(format!("invariant violated: {what}")))
 }
 
 impl Store {
-    /// Checks every page: whole, reached once, or free. No checkpoint runs meanwhile.
+    /// Checks that every backend page is either free, or valid and referenced exactly once. Must not run during a flush.
     ///
     /// # Errors
-    /// Fatal: the first page at fault.
+    /// Returns `Fatal` for the first invalid page.
     pub fn verify_pages(&self) -> Result<(), Error> {
         Ok(self.db.check()?)
     }
 
-    /// [`Applied::verify`] of the state behind the newest entry.
+    /// Runs [`Applied::verify`] on the current state and checks the key-to-lease map.
     ///
     /// # Errors
-    /// Fatal: the first contradiction that is found, by its name.
+    /// Returns `Fatal` with the first violation found.
     pub fn verify(&self) -> Result<(), Error> {
         self.s.verify()?;
         self.verify_attached()
     }
 
-    /// Reads the page store again, as the next start will, and checks that nothing would be different then. To be asked
-    /// when a checkpoint has written everything: otherwise the log has the rest, and there is nothing to compare.
+    /// Reloads the backend as a restart would, and checks that the result equals the current state. Call it after a flush. It does nothing if there are unflushed changes, because a restart would replay those from the WAL.
     ///
     /// # Errors
-    /// Fatal: what a restart would change.
+    /// Returns `Fatal` with the first difference found.
     pub fn verify_restart(&self) -> Result<(), Error> {
         if self.is_ahead() {
             return Ok(());
@@ -47,11 +45,10 @@ impl Store {
 }
 
 impl Applied {
-    /// Checks what the parts of a state say about one another: key index and records, leases and keys, members and
-    /// configuration.
+    /// Checks that the key index matches the records, leases match their keys, and members match the raft configuration.
     ///
     /// # Errors
-    /// Fatal: the first contradiction that is found, by its name.
+    /// Returns `Fatal` with the first violation found.
     pub fn verify(&self) -> Result<(), Error> {
         self.verify_conf_state()?;
         self.verify_records()?;
@@ -66,18 +63,18 @@ impl Applied {
         let (voters, learners) = (counted(&self.conf_state.voters), counted(&self.conf_state.learners));
         if (&voters, &learners) != (&members(false), &members(true)) {
             return broken(format!(
-                "consensus counts voters {voters:x?} and learners {learners:x?}, the members are {:x?} and {:x?}",
+                "the raft configuration has voters {voters:x?} and learners {learners:x?}, but the member list has {:x?} and {:x?}",
                 members(false),
                 members(true)
             ));
         }
         match self.members.keys().find(|id| self.removed.contains(id)) {
-            Some(id) => broken(format!("member {id:x} was removed, and is one")),
+            Some(id) => broken(format!("member {id:x} is both active and marked as removed")),
             None => Ok(()),
         }
     }
 
-    /// Every revision in the index has its record, and every record that no compaction is about to remove is in the index.
+    /// Checks that every revision in the index has a record, and that every record above the compaction revision is in the index.
     fn verify_records(&self) -> Result<(), Error> {
         let mut found = 0;
         let mut revisions = self.backend.revisions(Rev::default())?;
@@ -89,12 +86,12 @@ impl Applied {
                 false => Item { rev, created: key.create_revision, version: key.version },
             };
             match known {
-                // Compaction takes revisions off the index first.
+                // Compaction removes revisions from the index before it deletes their records.
                 None if rev.main <= self.compact_revision => {}
                 Some(known) if known == item => found += 1,
                 known => {
                     return broken(format!(
-                        "revision {}_{} of key {:?}: the index has {known:?}, the page store {item:?}",
+                        "revision {}_{} of key {:?}: the index has {known:?}, but the backend has {item:?}",
                         rev.main, rev.sub, key.key
                     ));
                 }
@@ -103,7 +100,7 @@ impl Applied {
                 self.verify_put(rev, &key)?;
             }
             if rev.main > self.revision {
-                return broken(format!("revision {} is stored, and the newest is {}", rev.main, self.revision));
+                return broken(format!("revision {} is stored, but the current revision is {}", rev.main, self.revision));
             }
         }
         let everything = Bytes::from_static(&[0]);
@@ -111,11 +108,11 @@ impl Applied {
         let empty: usize = self.keys.get(&[]).map_or(0, |history| history.revisions());
         match all + empty == found {
             true => Ok(()),
-            false => broken(format!("the index has {} revisions, the page store {found} of them", all + empty)),
+            false => broken(format!("the index has {} revisions, but the backend has only {found} of them", all + empty)),
         }
     }
 
-    /// A put counts on from the revision before it; the oldest that a compaction left counts from what is gone.
+    /// Checks that a put's create revision and version follow from the key's previous revision. They cannot be checked if that revision was compacted.
     fn verify_put(&self, rev: Rev, kv: &KeyValue) -> Result<(), Error> {
         let before = self.keys.get(&kv.key).and_then(|history| history.before(rev));
         let expected = match before {
@@ -125,15 +122,14 @@ impl Applied {
         };
         if (kv.create_revision, kv.version) != expected || kv.mod_revision != rev.main {
             return broken(format!(
-                "key {:?} at revision {} says that it was created at {}, changed at {} and has version {}; by the \
-                 revisions before it that is {}, {} and {}",
+                "key {:?} at revision {} has create revision {} and mod revision {}, and has version {}; its history implies {}, {} and {}",
                 kv.key, rev.main, kv.create_revision, kv.mod_revision, kv.version, expected.0, rev.main, expected.1
             ));
         }
         Ok(())
     }
 
-    /// A lease's keys are the live ones that name it.
+    /// Checks that each lease's key set contains exactly the live keys that reference the lease.
     fn verify_leases(&self) -> Result<(), Error> {
         let everything = Bytes::from_static(&[0]);
         let mut attached = 0;
@@ -141,18 +137,18 @@ impl Applied {
             let id = crate::applied::load_at(&self.backend, item.rev)?.lease;
             let Some(lease) = self.leases.get(&id).filter(|_| id != 0) else { continue };
             if lease.keys.get(key).is_none() {
-                return broken(format!("key {:?} names lease {id:016x}, which does not have it", text(key)));
+                return broken(format!("key {:?} references lease {id:016x}, but is not attached to it", text(key)));
             }
             attached += 1;
         }
         let held: usize = self.leases.iter().map(|(_, lease)| lease.keys.iter().count()).sum();
         match held == attached {
             true => Ok(()),
-            false => broken(format!("leases have {held} keys, and {attached} keys name them")),
+            false => broken(format!("leases have {held} attached keys, but {attached} keys reference a lease")),
         }
     }
 
-    /// What a restart would make of this state is this state.
+    /// Checks that `reopened`, the state loaded from the backend, equals this state.
     fn verify_equal(&self, again: &Applied) -> Result<(), Error> {
         let differ = |what: &str, now: &dyn std::fmt::Debug, then: &dyn std::fmt::Debug| {
             broken(format!("{what} would be different after a restart: {then:?} instead of {now:?}"))
@@ -167,14 +163,14 @@ impl Applied {
             };
         }
         same!("the consistent index and its term", |s: &Applied| (s.index, s.term));
-        same!("the revision and the compacted one", |s: &Applied| (s.revision, s.compact_revision));
-        same!("the version of the cluster", |s: &Applied| s.cluster_version.clone());
-        same!("the version of the files", |s: &Applied| s.storage_version.clone());
+        same!("the current and compaction revisions", |s: &Applied| (s.revision, s.compact_revision));
+        same!("the cluster version", |s: &Applied| s.cluster_version.clone());
+        same!("the storage version", |s: &Applied| s.storage_version.clone());
         same!("the alarms", |s: &Applied| s.alarms.clone());
         same!("the members", |s: &Applied| (s.members.clone(), s.removed.clone()));
-        same!("authentication", |s: &Applied| (s.auth.is_enabled(), s.auth.revision()));
-        same!("a user or role (their checksums)", |s: &Applied| checksums(&s.auth));
-        same!("the downgrade", |s: &Applied| s.downgrade.clone());
+        same!("the auth status and revision", |s: &Applied| (s.auth.is_enabled(), s.auth.revision()));
+        same!("the user and role checksums", |s: &Applied| checksums(&s.auth));
+        same!("the downgrade state", |s: &Applied| s.downgrade.clone());
         same!("the leases", |s: &Applied| {
             let lease = |(id, lease): (i64, &Lease)| (id, lease.ttl, lease.keys());
             s.leases().map(lease).collect::<Vec<_>>()
@@ -186,14 +182,14 @@ impl Applied {
         }
     }
 
-    /// Computed now, whatever compactions have left.
+    /// Computes HashKV from the records, ignoring stored compaction hashes.
     fn fresh_hash(&self) -> Result<crate::KvHash, Error> {
         let plain = Applied { hashes: Default::default(), ..self.clone() };
         plain.hash_kv(0, &|_| ())
     }
 }
 
-/// Of all users and of all roles: what is wrong is told, and hashes of passwords are not.
+/// Returns checksums of all users and of all roles, so that a mismatch can be reported without exposing password hashes.
 fn checksums(auth: &Auth) -> (u32, u32) {
     let add = |crc: u32, bytes: Vec<u8>| crc32c::crc32c_append(crc, &bytes);
     let users = auth.users().map(Message::encode_length_delimited_to_vec).fold(0, add);
@@ -220,7 +216,7 @@ mod tests {
         InternalRaftRequest { put: Some(put), ..Default::default() }
     }
 
-    /// A transaction may change a key twice, when a nested one does it.
+    /// Returns a txn that changes one key several times through nested txns.
     fn twice() -> pb::TxnRequest {
         use pb::request_op::Request;
         let nested = |request| {
@@ -238,7 +234,7 @@ mod tests {
         pb::TxnRequest { success, ..Default::default() }
     }
 
-    /// Puts, a deletion, a compaction that has begun, a lease with a key; all of it in the page store.
+    /// Returns a flushed store with puts, a delete, a lease with one key, and an unfinished compaction.
     fn store() -> Store {
         let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
         disk.shared().create_dir_all(Path::new("/d"), 0o700).unwrap();
@@ -293,15 +289,15 @@ mod tests {
         let breaks: [Break<'_>; 9] = [
             (&|s| s.s.keys.tombstone(b"b", Rev { main: 9, sub: 0 }), "the index has"),
             (&|s| ignore(s.s.keys.put(b"new", Rev { main: 4, sub: 1 })), "the index has"),
-            (&|s| s.with_lease(7, |lease| ignore(lease.keys.remove(b"b".as_slice()))), "does not have it"),
+            (&|s| s.with_lease(7, |lease| ignore(lease.keys.remove(b"b".as_slice()))), "is not attached to it"),
             (
                 &|s| s.with_lease(7, |l| ignore(l.keys.insert(b"a".as_slice(), crate::applied::Attached))),
                 "leases have 2",
             ),
-            (&|s| ignore(s.attached.insert(b"b".as_slice(), 8)), "hang on another lease"),
-            (&|s| Arc::make_mut(&mut s.s.conf_state).voters.push(5), "consensus counts"),
-            (&|s| s.s.revision = 5, "and the newest is 5"),
-            (&|s| s.s.cluster_version = Some("3.7.0".into()), "the version of the cluster would be different"),
+            (&|s| ignore(s.attached.insert(b"b".as_slice(), 8)), "key-to-lease map does not match"),
+            (&|s| Arc::make_mut(&mut s.s.conf_state).voters.push(5), "the raft configuration has"),
+            (&|s| s.s.revision = 5, "the current revision is 5"),
+            (&|s| s.s.cluster_version = Some("3.7.0".into()), "the cluster version would be different"),
             (&|s| ignore(Arc::make_mut(&mut s.s.alarms).insert((1, 1))), "the alarms would be different"),
         ];
         for (number, (break_it, name)) in breaks.iter().enumerate() {
@@ -323,7 +319,7 @@ mod tests {
         let keys: Vec<Bytes> =
             store.s.keys.all(Span { key: &everything, end: &everything }).map(|(key, _)| text(key)).collect();
         assert_eq!(keys, ["a", "b", "c"]);
-        // As a start would read it.
+        // Rebuild the index from the records, as a restart would.
         store.s.keys = Default::default();
         let mut revisions = store.s.backend.revisions(Rev::default()).unwrap();
         while let Some((rev, tombstone, value)) = revisions.advance().unwrap() {

@@ -1,36 +1,33 @@
-//! A hierarchical timing wheel: very many deadlines, most of which are moved before they come.
+//! A hierarchical timing wheel, for large numbers of timers that are usually rescheduled before they fire.
 //!
 //! ```text
-//! level 0   64 slots of 1 ms            a deadline lies at the level of the highest group of six bits
-//! level 1   64 slots of 64 ms           in which it differs from `elapsed`, in the slot which that
-//!   ⋮                                   group of the deadline names
+//! level 0   64 slots of 1 ms            a timer's level is the highest 6-bit group in which its
+//! level 1   64 slots of 64 ms           deadline differs from `elapsed`; its slot is the value of
+//!   ⋮                                   that group in the deadline
 //! level 10  16 slots of 2^60 ms
 //!
 //!              earliest slot is reached: its timers move down, or, from level 0, become ready
 //!   insert ──► slot ──────────────────────────────────────────────────────────► ready ──► pop
 //! ```
 //!
-//! Setting, moving and cancelling a timer that lies ahead is O(1). A timer moves down at most once a level; a slot's
-//! bit tells whether it is empty, so the clock leaps over any stretch without timers at once.
+//! Inserting, rescheduling and canceling a future timer are O(1). A timer cascades at most once per level. A bitmap of occupied slots lets the clock skip empty periods in one step.
 //!
 //! Invariants:
-//! * Every timer with a deadline at or before `elapsed` is ready, every other one is in a slot.
-//! * At each level only slots behind the one of `elapsed` are taken; so the first taken slot of the lowest level that
-//!   has any is the earliest of all.
-//! * A timer is popped in order of deadline, then item: never early, and at the first pop at or after its deadline
-//!   whose limit reaches it. What comes out depends on the deadlines only, never on when the clock was looked at.
+//! * A timer is in `ready` if its deadline is at or before `elapsed`, and in a slot otherwise.
+//! * At each level, only slots after the one that contains `elapsed` are occupied. The first occupied slot of the lowest nonempty level is therefore the earliest.
+//! * Timers are popped in `(deadline, item)` order, never early, and by the first `pop` at or after their deadline whose limit allows it. The order does not depend on when the wheel is polled.
 
 use std::collections::BTreeSet;
 
-/// Bits of a deadline that name a slot.
+/// Number of deadline bits that select a slot within a level.
 const SLOT_BITS: usize = 6;
 const SLOTS: usize = 1 << SLOT_BITS;
-/// Enough for all 64 bits: no deadline is too far away.
+/// Number of levels needed to cover any 64-bit deadline.
 const LEVELS: usize = 64_usize.div_ceil(SLOT_BITS);
-/// The end of a list.
+/// Sentinel index that terminates a linked list.
 const NONE: u32 = u32::MAX;
 
-/// A timer that was set. It is worthless once the timer was popped or cancelled: then nothing is found by it.
+/// A handle to a timer. It becomes stale, and has no effect, once the timer is popped or canceled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timer {
     index: u32,
@@ -49,26 +46,26 @@ struct Entry<T> {
     deadline: u64,
     item: T,
     place: Place,
-    /// Counts the timers that had this entry.
+    /// Incremented each time the entry is released, to detect stale handles.
     generation: u32,
-    /// Neighbours in the slot's list, or the next free entry.
+    /// Links in the slot's doubly linked list. In a free entry, `next` points to the next free entry.
     prev: u32,
     next: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Level {
-    /// A bit for each slot that isn't empty.
+    /// Bitmap of the nonempty slots.
     taken: u64,
     heads: [u32; SLOTS],
 }
 
-/// Items, each with a deadline in milliseconds of the caller's clock.
+/// A timing wheel of items with deadlines in milliseconds on the caller's clock.
 #[derive(Clone, Debug)]
 pub struct Wheel<T> {
     elapsed: u64,
     levels: [Level; LEVELS],
-    /// Deadline, item and entry of all timers at or before `elapsed`.
+    /// `(deadline, item, entry index)` of all timers that are due at or before `elapsed`.
     ready: BTreeSet<(u64, T, u32)>,
     entries: Vec<Entry<T>>,
     free: u32,
@@ -94,7 +91,7 @@ impl<T: Copy + Ord> Wheel<T> {
         Timer { index, generation: self.entries[index as usize].generation }
     }
 
-    /// Sets the timer to another deadline; it stays the same timer. False if it is no longer set.
+    /// Changes a timer's deadline, keeping its handle valid. Returns `false` if the handle is stale.
     pub fn rearm(&mut self, timer: Timer, deadline_ms: u64) -> bool {
         let found = self.is_set(timer);
         if found {
@@ -105,7 +102,7 @@ impl<T: Copy + Ord> Wheel<T> {
         found
     }
 
-    /// Takes a timer back. False if it is no longer set.
+    /// Cancels a timer. Returns `false` if the handle is stale.
     pub fn cancel(&mut self, timer: Timer) -> bool {
         let found = self.is_set(timer);
         if found {
@@ -115,7 +112,7 @@ impl<T: Copy + Ord> Wheel<T> {
         found
     }
 
-    /// Takes all timers back.
+    /// Cancels all timers.
     pub fn clear(&mut self) {
         for index in 0..self.entries.len() as u32 {
             if self.entries[index as usize].place != Place::Free {
@@ -125,8 +122,7 @@ impl<T: Copy + Ord> Wheel<T> {
         }
     }
 
-    /// Up to `limit` timers with a deadline at or before `now_ms`, in order of deadline, then item. They are no longer
-    /// set. A clock that went back finds nothing new.
+    /// Removes and returns up to `limit` timers that are due at or before `now_ms`, in `(deadline, item)` order. If the clock goes backward, no additional timers become due.
     pub fn pop(&mut self, now_ms: u64, limit: usize) -> Vec<(u64, T)> {
         self.advance(now_ms, limit);
         let mut popped = Vec::new();
@@ -141,8 +137,7 @@ impl<T: Copy + Ord> Wheel<T> {
         popped
     }
 
-    /// Nothing is due before this time: exact within the present 64 ms, else the beginning of the earliest taken slot.
-    /// Who wakes then and pops, as often as is told, sees no deadline late. `None` if no timer is set.
+    /// Returns a lower bound on the next deadline, or `None` if there are no timers. It is exact within the current 64 ms window, and otherwise the start of the earliest occupied slot. A caller that repeatedly sleeps until this time and then pops never misses a deadline.
     pub fn next_deadline(&self) -> Option<u64> {
         match self.ready.first() {
             Some((deadline, ..)) => Some(*deadline),
@@ -150,7 +145,7 @@ impl<T: Copy + Ord> Wheel<T> {
         }
     }
 
-    /// Moves the clock on, until it is `now_ms` or enough timers are ready.
+    /// Advances the clock until it reaches `now_ms` or at least `enough` timers are ready.
     fn advance(&mut self, now_ms: u64, enough: usize) {
         while self.ready.len() < enough {
             match self.earliest() {
@@ -163,7 +158,7 @@ impl<T: Copy + Ord> Wheel<T> {
         }
     }
 
-    /// Empties the earliest taken slot into lower levels, or into `ready`.
+    /// Moves the timers of the earliest occupied slot to lower levels or to `ready`.
     fn open(&mut self, level: usize, slot: usize) {
         self.elapsed = self.slot_start(level, slot);
         self.levels[level].taken &= !(1 << slot);
@@ -180,7 +175,7 @@ impl<T: Copy + Ord> Wheel<T> {
         Some((level, self.levels[level].taken.trailing_zeros() as usize))
     }
 
-    /// The first millisecond of a slot that lies ahead.
+    /// Returns the start time of a future slot, in milliseconds.
     fn slot_start(&self, level: usize, slot: usize) -> u64 {
         let shift = (level * SLOT_BITS) as u32;
         let above = shift + SLOT_BITS as u32;
@@ -188,7 +183,7 @@ impl<T: Copy + Ord> Wheel<T> {
         prefix | (slot as u64) << shift
     }
 
-    /// Puts an entry where its deadline belongs.
+    /// Links an entry into the slot for its deadline, or into `ready` if it is due.
     fn place(&mut self, index: u32) {
         let Entry { deadline, item, .. } = self.entries[index as usize];
         if deadline <= self.elapsed {
@@ -207,7 +202,7 @@ impl<T: Copy + Ord> Wheel<T> {
         (entry.place, entry.prev, entry.next) = (Place::Slot { level, slot }, NONE, next);
     }
 
-    /// Takes an entry out of its slot's list, or out of `ready`.
+    /// Removes an entry from its slot's list or from `ready`.
     fn displace(&mut self, index: u32) {
         let Entry { deadline, item, place, prev, next, .. } = self.entries[index as usize];
         match place {
@@ -236,7 +231,7 @@ impl<T: Copy + Ord> Wheel<T> {
         entry.is_some_and(|e| e.generation == timer.generation && e.place != Place::Free)
     }
 
-    /// An entry that is nowhere yet.
+    /// Allocates an unlinked entry and returns its index.
     fn allocate(&mut self, deadline: u64, item: T) -> u32 {
         let index = self.free;
         if let Some(entry) = self.entries.get_mut(index as usize) {
@@ -245,7 +240,7 @@ impl<T: Copy + Ord> Wheel<T> {
             return index;
         }
         let index = self.entries.len() as u32;
-        assert!(index < NONE, "2^32 timers do not fit into memory");
+        assert!(index < NONE, "too many timers: the limit is 2^32 - 1");
         self.entries.push(Entry { deadline, item, place: Place::Free, generation: 0, prev: NONE, next: NONE });
         index
     }
@@ -274,7 +269,7 @@ mod tests {
         Clear,
     }
 
-    /// Near, at the edges of slots, far, and beyond everything.
+    /// Generates delays that are short, long, near slot boundaries, or maximal.
     fn spans() -> impl Strategy<Value = u64> {
         let edge = |(bit, off): (u32, u64)| (1_u64 << bit).saturating_add(off).saturating_sub(2);
         prop_oneof![0..200_u64, 0..1_000_000_u64, (0..64_u32, 0..4_u64).prop_map(edge), Just(u64::MAX)]
@@ -293,7 +288,7 @@ mod tests {
         ]
     }
 
-    /// The wheel beside an ordered set that does the same.
+    /// A wheel and the ordered set that serves as its reference model.
     #[derive(Default)]
     struct Pair {
         wheel: Wheel<u32>,
@@ -355,7 +350,7 @@ mod tests {
             let first = self.model.first().map(|(deadline, _)| *deadline);
             let bound = self.wheel.next_deadline();
             assert_eq!(bound.is_some(), first.is_some());
-            assert!(bound <= first, "who sleeps until {bound:?} misses {first:?}");
+            assert!(bound <= first, "next_deadline {bound:?} is later than the first deadline {first:?}");
             let set = self.wheel.entries.iter().filter(|e| e.place != Place::Free).count();
             assert_eq!(set, self.model.len());
             for (level, l) in self.wheel.levels.iter().enumerate() {
@@ -393,7 +388,7 @@ mod tests {
                 assert!(popped.is_empty() || (wake, &popped[..]) == (deadline, &[(deadline, 0)]));
                 wakes += 1;
             }
-            assert!(wakes <= LEVELS, "{wakes} wakes for {deadline}");
+            assert!(wakes <= LEVELS, "{wakes} wakeups for deadline {deadline}");
         }
     }
 
@@ -405,9 +400,9 @@ mod tests {
         }
         let popped = wheel.pop(u64::MAX, 3);
         assert_eq!(popped, [(0, 0), (10, 1), (20, 2)]);
-        assert!(wheel.ready.len() < SLOTS && wheel.elapsed < 64, "the others still wait in slots");
+        assert!(wheel.ready.len() < SLOTS && wheel.elapsed < 64, "the remaining timers must still be in their slots");
         wheel.insert(25, 77);
-        assert_eq!(wheel.pop(u64::MAX, 2), [(25, 77), (30, 3)], "a late comer takes its turn by deadline");
+        assert_eq!(wheel.pop(u64::MAX, 2), [(25, 77), (30, 3)], "a timer inserted later must still be popped in deadline order");
     }
 
     #[test]

@@ -1,6 +1,4 @@
-//! Users, roles and permissions as entries of the log change them and are checked against them (etcd `auth/store.go`,
-//! `apply/auth.go`), and the security advisories that were about what apply forgot to check
-//! (reference/pains-and-traps.md 3.2).
+//! Tests that applied entries change and enforce users, roles and permissions as in Go etcd (`auth/store.go`, `apply/auth.go`). Includes regression tests for etcd security advisories about missing checks at apply time.
 
 mod world;
 
@@ -14,14 +12,14 @@ use store::auth::{Claim, Wish};
 use store::{Options, Reply};
 use world::{World, delete, nested, put};
 
-/// A bcrypt hash of "secret", base64.
+/// A base64-encoded placeholder for a bcrypt hash.
 const HASH: &str = "JDJhJDA0JGFiYw==";
 
 fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
     Permission { perm_type: kind as i32, key: key.to_owned().into(), range_end: range_end.to_owned().into() }
 }
 
-/// A store driven by root.
+/// A test store that applies requests as the root user by default.
 struct Admin(World);
 
 impl Admin {
@@ -94,7 +92,7 @@ impl Admin {
         self.ask_as(user, |r| r.txn = Some(pb::TxnRequest { success, ..Default::default() }))
     }
 
-    /// root, and alice with the role r; enabled.
+    /// Returns a store with auth enabled, a root user, and a user `alice` whose role `r` has `permissions`.
     fn with_alice(permissions: &[Permission]) -> Admin {
         let mut admin = Admin::new();
         admin.add_user("root").unwrap();
@@ -107,10 +105,10 @@ impl Admin {
         admin
     }
 
-    /// A raw record of the page store.
+    /// Flushes the store and returns a raw value from the backend.
     fn record(&mut self, bucket: &str, key: &str) -> Option<Vec<u8>> {
         self.0.checkpoint();
-        // A copy: the store holds the lock of its own file.
+        // Open a copy, because the store holds the lock on its own file.
         let (copy, bytes) = (Path::new("/copy"), self.0.disk.read_whole(Path::new("/db")).unwrap());
         let disk = SimDisk::new(SimOptions { seed: 0, capacity: u64::MAX }).shared();
         disk.open(copy, OpenOptions::create_new()).unwrap().write_at(&bytes, 0).unwrap();
@@ -258,12 +256,12 @@ fn only_the_first_permission_with_a_key_is_replaced() {
     admin.grant("r", permission(Type::Write, "k", "l")).unwrap();
     admin.grant("r", permission(Type::Readwrite, "k", "")).unwrap();
     let get = pb::AuthRoleGetRequest { role: "r".into() };
-    let Ok(Reply::AuthRoleGet(role)) = admin.ask(|r| r.auth_role_get = Some(get)) else { unreachable!("root may") };
+    let Ok(Reply::AuthRoleGet(role)) = admin.ask(|r| r.auth_role_get = Some(get)) else { unreachable!("RoleGet must succeed for root") };
     let expected = [(Type::Readwrite, ""), (Type::Read, "l"), (Type::Write, "l")];
     assert_eq!(role.perm, expected.map(|(kind, end)| permission(kind, "k", end)));
     admin.revoke("r", "k", "l").unwrap();
     let get = pb::AuthRoleGetRequest { role: "r".into() };
-    let Ok(Reply::AuthRoleGet(role)) = admin.ask(|r| r.auth_role_get = Some(get)) else { unreachable!("root may") };
+    let Ok(Reply::AuthRoleGet(role)) = admin.ask(|r| r.auth_role_get = Some(get)) else { unreachable!("RoleGet must succeed for root") };
     assert_eq!(role.perm, [permission(Type::Readwrite, "k", "")]);
 }
 
@@ -279,7 +277,7 @@ fn users_may_look_at_themselves_and_at_their_roles() {
     assert_eq!(admin.ask_as("alice", |r| r.auth_role_get = role("other")), Err(Error::PermissionDenied));
     let list = |r: &mut pb::InternalRaftRequest| r.auth_user_list = Some(pb::AuthUserListRequest {});
     assert_eq!(admin.ask_as("alice", list), Err(Error::PermissionDenied));
-    let Ok(Reply::AuthUserList(users)) = admin.ask(list) else { unreachable!("root may") };
+    let Ok(Reply::AuthUserList(users)) = admin.ask(list) else { unreachable!("UserList must succeed for root") };
     assert_eq!(users.users, ["alice", "root"]);
 }
 
@@ -292,7 +290,7 @@ fn tokens_are_numbered_by_the_entry_before_theirs() {
         ..Default::default()
     };
     let Ok(Reply::Authenticate { response, auth_revision }) = admin.ask(|r| r.authenticate = Some(ask("alice"))) else {
-        unreachable!("alice has a password")
+        unreachable!("Authenticate must succeed for a user with a password")
     };
     assert_eq!((response.token.as_str(), auth_revision), ("abcdefghijklmnop.6", 6));
     assert_eq!(admin.ask(|r| r.authenticate = Some(ask("bob"))), Err(Error::AuthFailed));
@@ -300,7 +298,7 @@ fn tokens_are_numbered_by_the_entry_before_theirs() {
     assert_eq!(admin.ask(|r| r.authenticate = Some(ask("alice"))), Err(Error::AuthNotEnabled));
 }
 
-/// GHSA-xg4h-6gfc-h4m8: "from this key on" was taken for "this key".
+/// GHSA-xg4h-6gfc-h4m8: an open-ended range was checked as if it were a single key.
 #[test]
 fn a_permission_for_one_key_is_none_for_all_that_follow() {
     let mut admin = Admin::with_alice(&[permission(Type::Readwrite, "k", "")]);
@@ -311,8 +309,7 @@ fn a_permission_for_one_key_is_none_for_all_that_follow() {
     }
 }
 
-/// GHSA-rfx7-8w68-q57q (CVE-2026-33343): nested transactions went unchecked; GHSA-x35m-3gp4-4fh5 (CVE-2026-44283): so did
-/// leases and previous values of puts in transactions. What is allowed inside is what is allowed alone.
+/// An operation inside a txn needs the same permissions as on its own. Go etcd failed to check nested txns (GHSA-rfx7-8w68-q57q, CVE-2026-33343), and the leases and previous values of puts in txns (GHSA-x35m-3gp4-4fh5, CVE-2026-44283).
 #[test]
 fn whatever_is_in_a_transaction_needs_what_it_would_need_alone() {
     let granted =
@@ -344,7 +341,7 @@ fn whatever_is_in_a_transaction_needs_what_it_would_need_alone() {
         let expected = if allowed { Ok(()) } else { Err(Error::PermissionDenied) };
         for op in [op.clone(), nested(op.clone()), nested(nested(op))] {
             assert_eq!(admin.txn_as("alice", vec![op.clone()]).map(drop), expected, "{op:?}");
-            // Both branches count, whichever is taken.
+            // Both branches are checked, regardless of which one runs.
             let failure = vec![pb::RequestOp { request: Some(op.clone()) }];
             let txn = pb::TxnRequest { failure, ..Default::default() };
             assert_eq!(admin.ask_as("alice", |r| r.txn = Some(txn)).map(drop), expected, "{op:?}");
@@ -367,7 +364,7 @@ fn a_lease_is_revoked_by_who_may_write_all_its_keys() {
     assert_eq!(admin.0.ask(revoke), Err(Error::UserEmpty));
     let unknown = |r: &mut pb::InternalRaftRequest| r.lease_revoke = Some(pb::LeaseRevokeRequest { id: 6 });
     assert_eq!(admin.ask_as("alice", unknown), Err(Error::LeaseNotFound));
-    // A member's own revocation is root's, of whatever revision.
+    // A member revokes expired leases as root, which is allowed at any auth revision.
     admin.0.ask_as("root", 1, revoke).unwrap();
 }
 
@@ -384,7 +381,7 @@ fn alarms_come_before_permissions_and_the_quota_after_them() {
     assert_eq!(admin.ask_as("alice", |r| r.put = put()), Err(Error::Corrupt));
 }
 
-/// The page store has no longer keys: Go's members end when they write such a name, and again at each start.
+/// Names are backend keys, which are limited to 32,768 bytes. Go etcd members crash when they write a longer name, and again on every restart.
 #[test]
 fn a_name_longer_than_a_key_can_be_is_refused_also_when_a_log_has_it() {
     let mut world = World::new(Options::default());

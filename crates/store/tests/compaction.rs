@@ -1,4 +1,4 @@
-//! Compaction through the store's boundary.
+//! Tests compaction through the store's public API.
 
 mod world;
 
@@ -6,7 +6,7 @@ use api::pb::etcdserverpb as pb;
 use store::{History as _, Options, Phase, SweepLimit};
 use world::World;
 
-/// Steps that the compaction under way takes in this phase.
+/// Runs the current compaction to the end of `phase` and returns the number of steps taken.
 fn steps(world: &mut World, phase: Phase, batch: usize) -> usize {
     std::iter::from_fn(|| (world.store.compaction_phase() == Some(phase)).then(|| world.compaction_step(batch))).count()
 }
@@ -21,7 +21,7 @@ fn index_and_records_go_in_bounded_steps() {
         world.put("hot", "v").unwrap();
     }
     world.schedule(world.store.header().revision).unwrap();
-    // 100 of the first key's 199 chunks of revisions, then all 301 keys.
+    // One step removes 100 of the first key's 199 revision chunks, then four steps cover all 301 keys.
     assert_eq!(steps(&mut world, Phase::Index, 100), 1 + 4);
     assert_eq!(steps(&mut world, Phase::Records, 100), 6700 / 100);
     assert_eq!((world.store.counts().compacted, world.store.counts().compactions), (6399, 1));
@@ -51,7 +51,7 @@ fn a_key_stays_readable_while_its_history_is_taken_off_in_pieces() {
     );
 }
 
-/// Simulation seed 293.
+/// Regression test for simulation seed 293.
 #[test]
 fn a_key_that_comes_back_meanwhile_leaves_no_record_of_its_former_life() {
     let mut world = World::new(Options::default());
@@ -59,7 +59,7 @@ fn a_key_that_comes_back_meanwhile_leaves_no_record_of_its_former_life() {
     world.delete("k").unwrap();
     world.put("other", "v").unwrap();
     world.schedule(4).unwrap();
-    // The index has forgotten it by now.
+    // This step removes the deleted key from the index.
     world.compaction_step(1000);
     world.put("k", "v").unwrap();
     while !world.compaction_step(1000) {}
@@ -67,7 +67,7 @@ fn a_key_that_comes_back_meanwhile_leaves_no_record_of_its_former_life() {
     assert_eq!(changes.iter().map(|c| c.revision).collect::<Vec<_>>(), [4, 5]);
 }
 
-/// The numbers are Go etcd 3.7.1's.
+/// The expected hash comes from Go etcd 3.7.1.
 #[test]
 fn a_compactions_hash_leaves_out_what_goes_even_if_only_a_tombstone_stays() {
     let mut world = World::new(Options::default());
@@ -100,8 +100,8 @@ fn a_compaction_finishes_and_keeps_its_hash_though_others_were_asked_for_meanwhi
     while !world.compaction_step(1) {}
     assert_eq!(world.hash_kv(10), expected);
     let (_, compacted) = world.hash_kv(30);
-    assert_eq!(compacted, 30, "those that waited leave no hash behind: this one is made now");
-    // … and did their work.
+    assert_eq!(compacted, 30, "queued compactions store no hash, so this one must be computed on demand");
+    // The queued compactions still removed their records.
     let mut other = with_history();
     other.compact(30);
     assert_eq!(world.publish().0.hash(&|_| ()).unwrap(), other.publish().0.hash(&|_| ()).unwrap());
@@ -117,7 +117,7 @@ fn a_sweep_ends_at_its_bytes_and_looks_at_one_record_at_least() {
     assert_eq!((swept, world.store.compaction_phase()), ([1, 5, 14], None));
 }
 
-/// The hash of all buckets has every record, and `finishedCompactRev`.
+/// Returns the hash of all buckets, which covers every record and `finishedCompactRev`.
 fn content(world: &mut World) -> u32 {
     world.publish().0.hash(&|_| ()).unwrap()
 }
@@ -140,7 +140,7 @@ fn a_sweep_that_was_thawed_or_cut_off_by_a_restart_is_made_again() {
         assert_ne!(content(&mut world), content(&mut undisturbed));
         while !world.compaction_step(7) {}
         assert_eq!(content(&mut world), content(&mut undisturbed));
-        assert!(restarts || world.hash_kv(30) == undisturbed.hash_kv(30), "each record is hashed once");
+        assert!(restarts || world.hash_kv(30) == undisturbed.hash_kv(30), "each record must be hashed exactly once");
         assert_eq!(world.restart(Options::default()).store.compaction_phase(), None);
     }
 }
@@ -157,7 +157,7 @@ fn of_one_transactions_records_only_those_that_are_newest_stay() {
     world.store.verify().unwrap();
 }
 
-/// Go drops the record of the put and keeps the key in its index: the next read of it ends the server (docs/COMPAT.md).
+/// In this case Go etcd deletes the put's record but keeps the key in its index, so the next read of the key crashes the server (docs/COMPAT.md).
 #[test]
 fn a_key_deleted_and_put_in_one_transaction_outlives_a_compaction_at_its_revision() {
     let mut world = World::new(Options::default());

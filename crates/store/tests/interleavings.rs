@@ -1,5 +1,4 @@
-//! What apply publishes, looked at by threads in every order that a checker can think of, while changes go into the page
-//! store and pages are used again: a state says the same as long as somebody holds it (docs/TESTING.md).
+//! Checks under many thread interleavings that a published state never changes while a reader holds it, even as flushes run and pages are reused (docs/TESTING.md).
 
 mod world;
 
@@ -17,10 +16,10 @@ use world::World;
 
 const STEPS: i64 = 24;
 const LOOKS: usize = 4;
-/// The compaction takes part from this step on.
+/// The step at which a compaction is scheduled.
 const COMPACTED: i64 = 6;
 
-/// Keys and values behind each revision, from the beginning.
+/// The expected keys and values, indexed by revision.
 type Expected = Vec<BTreeMap<String, String>>;
 
 fn expected() -> Expected {
@@ -43,7 +42,7 @@ fn step(world: &mut World, n: i64) {
     }
 }
 
-/// The state is what it must be, now and in its past.
+/// Asserts that the state returns the expected data at its current and previous revisions.
 fn check(applied: &Applied, expected: &Expected) {
     let newest = applied.revision();
     for revision in [0, (newest - 1).max(applied.compact_revision()).max(1)] {
@@ -52,18 +51,18 @@ fn check(applied: &Applied, expected: &Expected) {
         let text = |bytes: &bytes::Bytes| String::from_utf8(bytes.to_vec()).unwrap();
         let found: BTreeMap<_, _> = range.kvs.iter().map(|kv| (text(&kv.key), text(&kv.value))).collect();
         let at = if revision == 0 { newest } else { revision };
-        assert_eq!(&found, &expected[at as usize], "at {at}, held at {newest}");
+        assert_eq!(&found, &expected[at as usize], "wrong data at revision {at} in the state published at revision {newest}");
     }
 }
 
-/// Answers what it looked at, to be held on to.
+/// Repeatedly loads and checks the published state. Returns the loaded states, so that the caller keeps them alive.
 fn read(published: &Published, expected: &Expected) -> Vec<Arc<Applied>> {
     let mut held = Vec::new();
     let mut last: Arc<Applied> = published.load_full();
     for _ in 0..LOOKS {
         check(&last, expected);
         let next = published.load_full();
-        assert!(next.revision() >= last.revision() && next.index() >= last.index(), "time goes back");
+        assert!(next.revision() >= last.revision() && next.index() >= last.index(), "the published revision or index went backward");
         check(&last, expected);
         held.push(std::mem::replace(&mut last, next));
     }
@@ -72,7 +71,7 @@ fn read(published: &Published, expected: &Expected) -> Vec<Arc<Applied>> {
     held
 }
 
-/// The thread that writes checkpoints.
+/// Body of the thread that runs flushes.
 fn checkpointer(jobs: &Receiver<Checkpoint>, done: &Sender<Checkpoint>) {
     while let Ok(mut job) = jobs.recv() {
         job.run(&|_| thread::yield_now()).unwrap();
@@ -82,7 +81,7 @@ fn checkpointer(jobs: &Receiver<Checkpoint>, done: &Sender<Checkpoint>) {
     }
 }
 
-/// As the driver's core: apply, publish, hand out a checkpoint when none is under way, take it back when it is done.
+/// Mimics the apply thread: applies entries, publishes, starts a flush when none is running, and completes finished flushes.
 fn story() {
     let expected = Arc::new(expected());
     let mut world = World::new(Options { cache_bytes: 0, page_size: Some(1024), ..Options::default() });
@@ -129,7 +128,7 @@ fn story() {
     check(&published.load(), &expected);
 }
 
-/// Runs the story in so many orders of each kind; each seed draws others. `begun` counts them.
+/// Runs the scenario under `iterations` schedules per scheduler, derived from `seed`, and counts them in `started`.
 fn orders(seed: u64, many: usize, begun: &Arc<AtomicUsize>) {
     let mut config = Config::new();
     config.stack_size = 1 << 20;
@@ -138,7 +137,7 @@ fn orders(seed: u64, many: usize, begun: &Arc<AtomicUsize>) {
         begun.fetch_add(1, Relaxed);
         story();
     };
-    // Threads that stand still for long, and threads that take turns: each finds what the other does not.
+    // The PCT scheduler stalls threads for long periods, and the random one switches often. They find different bugs.
     Runner::new(PctScheduler::new_from_seed(seed, 3, many), config.clone()).run(counted.clone());
     Runner::new(RandomScheduler::new_from_seed(seed, many), config).run(counted);
 }
@@ -155,7 +154,7 @@ fn mistakes_that_only_threads_show_are_found() {
         switch_to(Some(mutant)).unwrap();
         let found = catch_unwind(AssertUnwindSafe(|| orders(2, 1000, &begun)));
         switch_to(None).unwrap();
-        assert!(found.is_err(), "{mutant} is not noticed");
-        println!("{mutant} is noticed in order {}", begun.load(Relaxed));
+        assert!(found.is_err(), "mutant {mutant} was not detected");
+        println!("mutant {mutant} detected in schedule {}", begun.load(Relaxed));
     }
 }

@@ -1,4 +1,4 @@
-//! Leases as they are kept.
+//! Tests for lease persistence and key attachment.
 
 mod world;
 
@@ -21,7 +21,7 @@ fn leases_read_back_have_the_minimum_ttl_of_this_start() {
     assert_eq!(ttls, [(1, 5), (60, 60)]);
 }
 
-/// Nothing says that this cluster is of 3.6 or later.
+/// The test sets no cluster version, so the store treats it as below 3.6.
 #[test]
 fn remaining_times_are_kept_below_3_6_only_where_the_gate_says_so() {
     for (lease_checkpoint_persist, kept) in [(false, 0), (true, 7)] {
@@ -38,19 +38,19 @@ fn remaining_times_are_kept_below_3_6_only_where_the_gate_says_so() {
     }
 }
 
-/// The value fills most of a page: so one page in memory knows of one key.
+/// Returns a put whose value fills most of a page, so that one cached page cannot serve other keys.
 fn put(key: &str, lease: i64) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value: vec![b'v'; 3000].into(), lease, ..Default::default() }
 }
 
-/// Which keys each lease has.
+/// Returns each lease ID with its attached keys, concatenated.
 fn attached(world: &mut World) -> Vec<(i64, String)> {
     let (applied, _) = world.publish();
     let text = |keys: Vec<bytes::Bytes>| keys.iter().map(|key| String::from_utf8_lossy(key).into_owned()).collect();
     applied.leases().map(|(id, lease)| (id, text(lease.keys()))).collect()
 }
 
-/// Old values may be far away on the disk, and apply waits for nobody: Go knows a key's lease, and whether it lives, from memory.
+/// Apply must not block on reading old values from disk. Like Go etcd, it determines a key's existence and lease from memory.
 #[test]
 fn puts_and_deletes_read_no_old_values() {
     let mut world = World::new(Options::default());
@@ -66,14 +66,14 @@ fn puts_and_deletes_read_no_old_values() {
         world.disk.inject(Fault::Read { path: "/db".into(), offset });
     }
     let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..Default::default() };
-    assert!(world.publish().0.range(&all).is_err(), "no value can be read");
+    assert!(world.publish().0.range(&all).is_err(), "the injected faults must make value reads fail");
     assert_eq!(attached(&mut world), [(7, "abcd".into()), (8, "e".into())]);
-    // To another lease, to none, and to the same.
+    // Move one key to another lease, detach one, and keep one on the same lease.
     for (key, lease) in [("a", 8), ("b", 0), ("c", 7)] {
         world.ask(|r| r.put = Some(put(key, lease))).unwrap();
     }
     assert_eq!(attached(&mut world), [(7, "cd".into()), (8, "ae".into())]);
-    // Deleted and put again at once, with another lease.
+    // Delete a key and recreate it with another lease in one txn.
     let again = Request::RequestPut(put("d", 8));
     world.txn(vec![nested(delete("d", "")), nested(again)]).unwrap();
     assert_eq!(attached(&mut world), [(7, "c".into()), (8, "ade".into())]);

@@ -1,5 +1,4 @@
-//! What watchers are told a key held before (etcd v3rpc/watch.go `sendLoop`): its value one revision ago, nothing for
-//! a key that was created. The same for those who are current and for those who read the past.
+//! Tests `prev_kv` in watch events (`sendLoop` in Go etcd's `v3rpc/watch.go`). It is the key's value at the previous revision, or absent for a newly created key. Synced and unsynced watchers must get the same result.
 
 mod world;
 
@@ -36,7 +35,7 @@ fn hub(applied: &Applied, start_revision: i64, out: &mut Vec<Effect>) -> Hub {
     hub
 }
 
-/// Events as `kind key revision (previous value)`, with the reads of the past that the hub asks for.
+/// Runs the history reads that the hub requests, and returns the sent events formatted as `kind key revision previous`.
 fn told(hub: &mut Hub, applied: &Arc<Applied>, mut out: Vec<Effect>) -> Vec<String> {
     let mut told = Vec::new();
     while !out.is_empty() {
@@ -101,7 +100,7 @@ fn a_watcher_that_is_current_is_told_the_value_one_revision_ago() {
     let (applied, changes) = world.publish();
     let mut out = Vec::new();
     hub.handle(Input::Published { revision: applied.revision(), term: 1, changes }, &mut out);
-    assert!(out.iter().all(|e| matches!(e, Effect::SendBurst { .. })), "told at once");
+    assert!(out.iter().all(|e| matches!(e, Effect::SendBurst { .. })), "events must be sent without a history read");
     assert_eq!(told(&mut hub, &applied, out), EXPECTED);
 }
 

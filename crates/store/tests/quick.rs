@@ -1,4 +1,4 @@
-//! Quick ranges: the same answer as any other range, or none. Lists for the wire: the same bytes.
+//! Tests that inline, streamed and pre-encoded ranges return the same result as a regular range.
 
 mod world;
 
@@ -45,7 +45,7 @@ impl Rng {
     }
 }
 
-/// Read-only txns of random ranges; how many were answered quickly, each as [`Applied::read_txn`] answers it.
+/// Runs random read-only txns inline and compares each result with [`Applied::read_txn`]. Returns how many were served inline.
 fn quick_txns(applied: &Applied, rng: &mut Rng) -> usize {
     let ranges = |rng: &mut Rng| -> Vec<pb::RequestOp> {
         let op = |rng: &mut Rng| pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(rng.request())) };
@@ -66,7 +66,7 @@ fn quick_txns(applied: &Applied, rng: &mut Rng) -> usize {
     txns.take(1000).filter(answered).count()
 }
 
-/// Requests that were answered quickly; each as [`Applied::range`] answers it.
+/// Runs random ranges inline and compares each result with [`Applied::range`]. Returns the requests that were served inline.
 fn quick(applied: &Applied, rng: &mut Rng) -> Vec<pb::RangeRequest> {
     let requests = std::iter::repeat_with(|| rng.request()).take(3000);
     let answered = requests.filter(|r| match applied.quick_range(r) {
@@ -102,17 +102,17 @@ fn a_quick_range_is_what_a_range_would_be() {
             world.checkpoint();
         }
         let (applied, _) = world.publish();
-        // Reads everything, so that the cache has it.
+        // Read all keys to warm the page cache.
         let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
         applied.range(&all).unwrap();
         let answered = quick(&applied, &mut rng);
-        assert!(answered.iter().filter(|r| r.range_end.is_empty()).count() > 1000, "single keys always");
+        assert!(answered.iter().filter(|r| r.range_end.is_empty()).count() > 1000, "cached single-key reads must be served inline");
         assert!(answered.iter().filter(|r| !r.range_end.is_empty()).count() > 100);
         assert!(quick_txns(&applied, &mut rng) > 100);
         let short = answered
             .iter()
             .all(|r| r.range_end.is_empty() || r.count_only || applied.range(r).unwrap().kvs.len() <= 16);
-        assert!(short, "more than 16 keys are no quick answer");
+        assert!(short, "a range of more than 16 keys must not be served inline");
     }
 }
 
@@ -127,7 +127,7 @@ fn what_the_device_would_have_to_bring_is_no_quick_answer() {
     let one = pb::RangeRequest { key: "new".into(), ..Default::default() };
     world.put("new", "v").unwrap();
     let (applied, _) = world.publish();
-    assert_eq!(applied.quick_range(&one).unwrap().unwrap().kvs[0].value, "v", "in no page yet");
+    assert_eq!(applied.quick_range(&one).unwrap().unwrap().kvs[0].value, "v", "an unflushed key must be served inline");
 }
 
 #[test]
@@ -146,14 +146,14 @@ fn what_takes_long_is_no_quick_answer() {
         let (key, range_end) = (Bytes::copy_from_slice(key.as_bytes()), Bytes::copy_from_slice(end.as_bytes()));
         applied.quick_range(&pb::RangeRequest { key, range_end, limit, ..Default::default() }).is_some()
     };
-    assert!(!ask("consumed", "consumee", 1), "a thousand dead keys before the live one");
+    assert!(!ask("consumed", "consumee", 1), "skipping 1000 deleted keys is too expensive to run inline");
     assert!(ask("consumed998", "consumee", 1));
-    assert!(!ask("large", "largf", 0), "160 kB");
+    assert!(!ask("large", "largf", 0), "160 kB of values exceeds the inline budget");
     assert!(ask("large", "largf", 2));
     assert!(ask("large3", "", 0));
 }
 
-/// By key, ascending: so they are found anyway. (Go: `IsDefaultOrdering`.)
+/// Ascending key order is the index order, so it needs no sort (`IsDefaultOrdering` in Go etcd).
 #[test]
 fn a_few_keys_in_their_own_order_are_a_quick_answer() {
     let (mut world, _) = history(Options { cache_bytes: 64 << 20, ..Options::default() });
@@ -167,7 +167,7 @@ fn a_few_keys_in_their_own_order_are_a_quick_answer() {
     assert!(!ask(2, 0) && !ask(1, 3));
 }
 
-/// Chunks of some pairs each; together they are the range, whatever was asked for, or it is refused.
+/// For any request that RangeStream accepts, the concatenated chunks equal the regular range.
 #[test]
 fn a_stream_is_what_a_range_would_be() {
     let (mut world, mut rng) = history(Options::default());
@@ -183,7 +183,7 @@ fn a_stream_is_what_a_range_would_be() {
         assert_eq!(kvs, applied.range(&r).map(|whole| whole.kvs).unwrap_or_default(), "{r:?}");
         streamed += usize::from(chunks > 1);
     }
-    assert!(streamed > 50, "only {streamed} had more than one chunk");
+    assert!(streamed > 50, "only {streamed} streams had more than one chunk");
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn a_stream_keeps_its_revision_across_states_until_it_is_compacted() {
     let (applied, _) = world.publish();
     let whole = applied.range(&all).unwrap();
     let [mut stream, mut overtaken] = [(); 2].map(|()| applied.range_stream(&all, 500).unwrap());
-    let mut chunks = vec![stream.quick_chunk(&applied).expect("ten small keys").unwrap()];
+    let mut chunks = vec![stream.quick_chunk(&applied).expect("a chunk of ten small keys must be served inline").unwrap()];
     while !stream.is_done() {
         world.put("39", "new").unwrap();
         world.put("385", "new").unwrap();
@@ -210,7 +210,7 @@ fn a_stream_keeps_its_revision_across_states_until_it_is_compacted() {
     assert!(matches!(failed, Err(store::Error::Refused(api::Error::Compacted))), "{failed:?}");
 }
 
-/// Records lie in the order of revisions: read so, a list of everything touches each page once, whatever the order of its keys.
+/// Records are stored in revision order, so reading them in that order touches each page once, regardless of key order.
 #[test]
 fn a_list_reads_its_records_as_they_were_written() {
     let mut world = World::new(Options::default());
@@ -222,7 +222,7 @@ fn a_list_reads_its_records_as_they_were_written() {
     let (applied, _) = world.publish();
     let read = std::cell::RefCell::new(Vec::new());
     let all = pb::RangeRequest { key: vec![0].into(), range_end: vec![0].into(), ..pb::RangeRequest::default() };
-    // What is no record is told of as more bytes than any of these has.
+    // Index work is reported as 8 KiB, more than any record here, which distinguishes it from record reads.
     let (is_record, steps) = (|bytes| bytes < 8 << 10, std::cell::Cell::new(0));
     let note = |bytes| {
         match is_record(bytes) {
@@ -235,17 +235,17 @@ fn a_list_reads_its_records_as_they_were_written() {
     assert!(listed.is_sorted_by_key(|kv| kv.key.clone()) && listed.len() == 500);
     assert!(
         read.borrow().is_sorted() && read.borrow().len() == 500,
-        "each value is longer than the one before: {read:?}"
+        "records must be read in write order, which is ascending size: {read:?}"
     );
-    assert!(steps.get() >= 4 * 500 / 256, "each key is found, listed, sorted and given a place: {steps:?}");
-    // Who went away in the middle keeps nobody busy with the rest.
+    assert!(steps.get() >= 4 * 500 / 256, "finding, listing, sorting and allocating must all yield: {steps:?}");
+    // A canceled range stops reading records.
     let looked = std::cell::Cell::new(0);
     let is_awaited = |bytes| !is_record(bytes) || looked.replace(looked.get() + 1) < 10;
     let given_up = applied.unhurried_range(&all, &is_awaited);
     assert!(matches!(given_up, Err(store::Error::Refused(api::Error::Canceled))) && looked.get() == 11, "{given_up:?}");
 }
 
-/// Some thousand keys, whose records are in the page store and in memory, and in another order than theirs.
+/// Returns a store with thousands of puts in random key order, some flushed and some still in the overlay.
 fn many_keys() -> (World, Rng) {
     let (mut world, mut rng) = history(Options::default());
     for n in 0..3000 {

@@ -1,4 +1,4 @@
-//! The sizes that the quota and Status go by.
+//! Tests the database sizes used by the quota and the Status RPC.
 
 mod world;
 
@@ -25,7 +25,7 @@ fn revisions_that_were_compacted_again_do_not_count() {
         if n % 20 == 19 {
             world.compact(world.store.header().revision);
         }
-        // As the member: a checkpoint for every 16 MiB of changes.
+        // Flush after every 16 MiB of changes, as a member does.
         if world.store.overlay_bytes() > 16 << 20 {
             world.checkpoint();
         }
@@ -64,13 +64,13 @@ fn deletions_add_nothing_and_free_pages_are_filled_first() {
     }
     world.put("last", "v").unwrap();
     world.compact(world.store.header().revision);
-    assert!(sizes(&world.store).0 <= full + (64 << 10), "a hundred deletions waiting");
+    assert!(sizes(&world.store).0 <= full + (64 << 10), "100 deletions must not grow the size significantly");
     world.checkpoint();
     let (mark, in_use) = sizes(&world.store);
     assert!(in_use < full / 4, "{in_use} bytes in use");
     for n in 0..50 {
         world.put(&format!("n{n}"), vec![b'v'; VALUE]).unwrap();
-        assert_eq!(sizes(&world.store).0, mark, "there is room below the high-water mark");
+        assert_eq!(sizes(&world.store).0, mark, "new data must fill free pages below the high-water mark");
     }
 }
 
@@ -82,8 +82,8 @@ fn what_a_checkpoint_is_writing_counts_once() {
     }
     let before = sizes(&world.store);
     let mut checkpoint = world.store.freeze().unwrap();
-    assert!(sizes(&world.store).0 - before.0 < 4096, "frozen");
+    assert!(sizes(&world.store).0 - before.0 < 4096, "freezing must not change the size");
     checkpoint.run(&|_| ()).unwrap();
-    assert!(sizes(&world.store).0 - before.0 < 4096, "written, and not taken back yet");
+    assert!(sizes(&world.store).0 - before.0 < 4096, "the size must not change before finish_flush");
     world.store.checkpointed(checkpoint).unwrap();
 }

@@ -1,6 +1,6 @@
-//! T18: events that many watchers share, and what they keep in memory when nobody reads them.
+//! Tests the memory held by shared watch events when clients stop reading.
 //!
-//! etcd once gave slow watchers events in ever larger pieces, each of which kept what it was cut from (issues 17563, 21355).
+//! Go etcd used to send slow watchers ever larger event batches, each of which retained its whole backing array (etcd issues 17563 and 21355).
 
 mod world;
 
@@ -16,19 +16,19 @@ const STREAMS: u64 = 4;
 const WATCHERS: u64 = 1000;
 const VALUE: usize = 16 << 10;
 const PUTS: usize = 3000;
-/// One response may go beyond the limit: a piece of history, in watch/mod.rs, and what its events are made of.
+/// Bytes by which one response may exceed the outbox limit: one history read (`BYTES_PER_READ`) plus per-event overhead.
 const ONE_READ: usize = (4 << 20) + (512 << 10);
 
-/// What a transport would hold of each stream.
+/// A fake transport that buffers the unread responses of each stream.
 #[derive(Default)]
 struct Transport {
     waiting: BTreeMap<StreamId, Vec<pb::WatchResponse>>,
-    /// How many it was given so far.
+    /// Number of bursts received per stream.
     bursts: BTreeMap<StreamId, usize>,
 }
 
 impl Transport {
-    /// Does what the hub wants, until it wants nothing.
+    /// Executes the hub's effects until it produces no more.
     fn work(&mut self, hub: &mut Hub, world: &mut World, mut out: Vec<Effect>) {
         while !out.is_empty() {
             let mut next = Vec::new();
@@ -50,7 +50,7 @@ impl Transport {
         }
     }
 
-    /// Bytes that the responses of all streams keep, each value once, and what one stream's events are made of.
+    /// Returns the bytes held by all buffered responses: the event structs, plus each shared value once.
     fn held(&self) -> usize {
         let mut values = BTreeMap::new();
         let mut parts = 0;
@@ -70,8 +70,7 @@ fn put(world: &mut World, n: usize) {
     }
 }
 
-/// Half of the watchers come from the past, half are overtaken by the present; no client takes anything, and at the end all
-/// of them get everything.
+/// Half of the watchers start at old revisions, and the other half fall behind new writes. Memory stays bounded while no client reads, and all events arrive once reading resumes.
 #[test]
 fn t18_slow_watchers_hold_memory_within_the_limit() {
     let mut world = World::new(Options { cache_bytes: 1 << 20, ..Options::default() });
@@ -103,7 +102,7 @@ fn t18_slow_watchers_hold_memory_within_the_limit() {
         hub.handle(Input::Request { stream, request, permitted: Ok(()) }, &mut out);
         transport.work(&mut hub, &mut world, out);
     }
-    // Answers to requests are read; then the clients stop.
+    // The clients read the `created` responses and then stop reading.
     let mut out = Vec::new();
     for (stream, waiting) in &mut transport.waiting {
         let answers = waiting.extract_if(.., |response| response.created).count();
@@ -120,16 +119,16 @@ fn t18_slow_watchers_hold_memory_within_the_limit() {
         transport.work(&mut hub, &mut world, out);
         if n % 250 == 0 {
             most = most.max(transport.held());
-            assert!(most <= limit, "{most} bytes wait for {STREAMS} streams after {n} puts, the limit is {limit}");
+            assert!(most <= limit, "{most} bytes are buffered for {STREAMS} streams after {n} puts; the limit is {limit}");
         }
         assert!(transport.bursts.values().all(|bursts| *bursts <= OUTBOX_MAX));
     }
-    assert!(most > limit / 8, "only {most} bytes were held: nothing was tried");
-    assert!(hub.counts().slow > WATCHERS as usize / 2, "{} are slow", hub.counts().slow);
+    assert!(most > limit / 8, "only {most} bytes were buffered, so the limit was not exercised");
+    assert!(hub.counts().slow > WATCHERS as usize / 2, "only {} watchers are unsynced", hub.counts().slow);
     read_on(&mut hub, &mut world, &mut transport);
 }
 
-/// The clients read again. Every watcher gets every revision once, in order.
+/// Resumes reading and checks that every watcher receives every revision exactly once, in order.
 fn read_on(hub: &mut Hub, world: &mut World, transport: &mut Transport) {
     let newest = world.publish().0.revision();
     let mut seen: BTreeMap<(StreamId, i64), (i64, i64)> = BTreeMap::new();

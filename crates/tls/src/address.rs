@@ -1,25 +1,23 @@
-//! Whether a member's certificate is for the address that it connects from (etcd `listener_tls.go`, `checkCertSAN`): a
-//! stolen certificate is of no use elsewhere.
+//! Checks that a peer's certificate matches its source address, so that a stolen certificate cannot be used from another host (etcd `listener_tls.go`, `checkCertSAN`).
 
 use crate::x509::Names;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// The names that an address has, by looking it up in reverse. May block.
+/// A reverse DNS lookup function. It may block.
 pub type NamesOf = Arc<dyn Fn(IpAddr) -> Result<Vec<String>, String> + Send + Sync>;
 
-/// Whether a certificate with these names may come from this address: it names no host at all, or the address, or a host
-/// with this address, or (with wildcards) one of the names that the address has.
+/// Checks a certificate's SANs against the remote address. Succeeds if there are no SANs, an IP SAN equals the address, a DNS SAN resolves to it, or a DNS SAN (possibly a wildcard) matches its reverse lookup.
 ///
 /// # Errors
-/// It may not: Go's text, and what helps; `switch`: what does without this check.
+/// Returns Go's message with a hint that mentions `skip_flag`, the flag that disables this check.
 pub async fn check_address(names: &Names, remote: IpAddr, names_of: &NamesOf, switch: &str) -> Result<(), String> {
     let remote = remote.to_canonical();
     let nowhere = names.ips.is_empty() && names.dns.is_empty();
     if nowhere || names.ips.iter().any(|ip| ip.to_canonical() == remote) {
         return Ok(());
     }
-    let cure = format!("issue the certificate for {remote} too, or for a name that it has, or give {switch}");
+    let cure = format!("issue a certificate that includes {remote} or one of its DNS names, or set {switch}");
     if names.dns.is_empty() {
         return Err(format!("{}: {cure}", names.mismatch(&remote.to_string())));
     }
@@ -56,7 +54,7 @@ async fn is_named(names: &[String], remote: IpAddr, names_of: &NamesOf) -> Resul
     }
 }
 
-/// Whether a name of a certificate, perhaps `*.domain`, is one that an address has, perhaps with a dot at its end.
+/// Returns whether a DNS SAN, which may be `*.domain`, matches a host name, which may have a trailing dot.
 fn matches(name: &str, own: &str) -> bool {
     let own = own.strip_suffix('.').unwrap_or(own);
     match name.strip_prefix('*') {
@@ -70,14 +68,14 @@ mod tests {
     use super::*;
 
     fn of(ips: &[&str], dns: &[&str]) -> Names {
-        let ips = ips.iter().map(|ip| ip.parse().expect("an address")).collect();
+        let ips = ips.iter().map(|ip| ip.parse().expect("invalid address")).collect();
         Names { common_name: String::new(), dns: dns.iter().map(|d| (*d).to_owned()).collect(), ips }
     }
 
     async fn check(names: Names, remote: &str, reverse: &[&'static str]) -> Result<(), String> {
         let reverse: Vec<String> = reverse.iter().map(|name| (*name).to_owned()).collect();
         let names_of: NamesOf = Arc::new(move |_| Ok(reverse.clone()));
-        check_address(&names, remote.parse().expect("an address"), &names_of, "--switch").await
+        check_address(&names, remote.parse().expect("invalid address"), &names_of, "--switch").await
     }
 
     #[tokio::test]

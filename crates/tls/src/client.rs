@@ -1,4 +1,4 @@
-//! The client's side of a handshake.
+//! The client side of a TLS handshake.
 
 use crate::live::Live;
 use crate::verify::{Findings, Found, Verifier};
@@ -16,7 +16,7 @@ use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_rustls::TlsConnector;
 
-/// Makes connections by the newest files.
+/// A TLS connector that always uses the current certificate files.
 #[derive(Debug)]
 pub struct Client {
     live: Arc<Live>,
@@ -24,8 +24,10 @@ pub struct Client {
 }
 
 impl Client {
+    /// Creates a connector that offers the given ALPN protocols.
+    ///
     /// # Errors
-    /// There is nobody to trust.
+    /// Fails if verification is enabled but there are no trusted CAs.
     pub fn new(live: Arc<Live>, protocols: &[&str]) -> Result<Client, String> {
         let protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
         let client = Client { live, protocols };
@@ -58,10 +60,10 @@ impl Client {
         Ok(Arc::new(config))
     }
 
-    /// Shakes hands with who has to be `host`: a name or an address, without brackets or port.
+    /// Performs a handshake and verifies that the server is `host`, a name or IP address without brackets or port.
     ///
     /// # Errors
-    /// In Go's words.
+    /// Returns Go's message for the failure.
     pub async fn connect<S>(&self, host: &str, stream: S) -> Result<ClientStream<S>, String>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -69,10 +71,10 @@ impl Client {
         self.shake(host, stream).await.map_err(|failed| failed.text)
     }
 
-    /// The same; a failure tells what was found, too, for whoever explains it.
+    /// Performs a handshake like `connect`, but returns a structured error for diagnostics.
     ///
     /// # Errors
-    /// In Go's words, and as a value.
+    /// Returns Go's message, the kind of failure and the server's certificate.
     pub async fn shake<S>(&self, host: &str, stream: S) -> Result<ClientStream<S>, Failed>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -88,32 +90,32 @@ impl Client {
     }
 }
 
-/// A handshake that did not come to its end.
+/// A failed client-side TLS handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failed {
-    /// In Go's words.
+    /// The error message, as Go formats it.
     pub text: String,
     pub reason: Reason,
-    /// The certificate that the server showed.
+    /// The certificate that the server presented.
     pub shown: Option<Shown>,
 }
 
-/// What ended a handshake, as far as there is a cure.
+/// The cause of a handshake failure, used to choose a hint for the user.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Reason {
-    /// The other side answered, and not in TLS.
+    /// The server responded with something other than TLS.
     NotTls,
-    /// The other side went without a word.
+    /// The server closed the connection without sending an alert.
     Closed,
-    /// Nobody who is trusted signed the certificate.
+    /// The certificate is not signed by a trusted CA.
     UnknownAuthority,
-    /// The certificate's time is over, or has not come.
+    /// The certificate has expired or is not yet valid.
     OutOfTime,
-    /// The certificate is somebody else's.
+    /// The certificate is not valid for the requested host.
     WrongName,
-    /// The other side refused; the alert in Go's words.
+    /// The server sent a TLS alert. Holds Go's description of it.
     Alert(String),
-    /// All else.
+    /// Any other handshake failure.
     Other,
 }
 
@@ -147,16 +149,15 @@ impl Reason {
     }
 }
 
-/// An encrypted connection to a server. Whether a server takes our certificate is seen in the first read only (TLS 1.3), so
-/// its failures are told in Go's words, too.
+/// A TLS connection to a server. Its I/O errors also use Go's messages, because in TLS 1.3 a rejected client certificate is reported only on the first read.
 #[derive(Debug)]
 pub struct ClientStream<S>(tokio_rustls::client::TlsStream<S>);
 
 impl<S> ClientStream<S> {
-    /// The server's own certificate.
+    /// Returns a summary of the server's leaf certificate.
     pub fn shown(&self) -> Option<Shown> {
         let leaf = self.0.get_ref().1.peer_certificates()?.first()?;
-        // It was read when it was verified.
+        // The certificate already parsed successfully during verification.
         Certificate::parse(leaf).ok().map(|leaf| leaf.shown())
     }
 }

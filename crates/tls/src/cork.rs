@@ -1,15 +1,12 @@
-//! What a connection says in one poll leaves in one write.
+//! Coalesces everything that a connection writes during one poll into a single write.
 //!
-//! h2 writes and flushes each DATA frame of 256 bytes or more by itself: an answer with a value is two system calls and two
-//! packets (its trailers follow), and over TLS two records. That costs more than finding the value. h2 does not tell which flush
-//! is its last, but the end of its poll does.
+//! h2 writes and flushes each DATA frame of 256 bytes or more separately. A response with a value and trailers therefore takes two system calls, two packets and two TLS records, which costs more than looking up the value. h2 does not signal its last flush, so the end of its poll is used instead.
 //!
 //! ```text
-//! Cork::around ─ polls ─► hyper ─ writes ─► Corked ─► gathered ─ full, shutdown, end of the poll ─► socket
+//! Cork::drive ─ polls ─► hyper ─ writes ─► Corked ─► buffer ─ full, shutdown, end of the poll ─► socket
 //! ```
 //!
-//! Invariants: bytes leave in order. They wait for the socket alone, never for a timer or for more. A connection with nothing to
-//! say holds no buffer. Outside of [`Cork::around`] (a websocket that took the connection over) nothing is held back.
+//! Invariants: bytes are sent in order. They wait only for the socket, never for a timer or more data. An idle connection holds no buffer. Outside [`Cork::drive`], such as after a WebSocket upgrade, writes are not buffered.
 
 use parking_lot::Mutex;
 use std::cell::Cell;
@@ -20,21 +17,21 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// Bytes that are gathered at most; past it the writer waits for the socket. The most that Linux sends as one packet.
+/// Maximum number of buffered bytes before the writer waits for the socket. This is the largest packet that Linux sends.
 const GATHERED_MAX: usize = 64 << 10;
 
 thread_local! {
-    /// A thread polls one connection at a time, and sockets mostly take all: one buffer serves them in turn.
+    /// A reusable write buffer. One per thread usually suffices, because connections are polled one at a time and sockets rarely block.
     static SPARE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// The stream, for who speaks on it.
+/// A stream that buffers writes while its `Cork` is polling the connection.
 pub struct Corked<S>(Arc<Mutex<Outgoing<S>>>);
 
-/// The same, for who polls the speaker. Both are of one task: nobody waits for the lock.
+/// The handle that corks and flushes a `Corked` stream. Both belong to the same task, so the lock is uncontended.
 pub struct Cork<S>(Arc<Mutex<Outgoing<S>>>);
 
-/// Both ends; the stream is closed with the last of them.
+/// Wraps `stream` and returns it with its cork handle. The stream is closed when both are dropped.
 pub fn cork<S>(stream: S) -> (Corked<S>, Cork<S>) {
     let outgoing = Outgoing { stream, is_corked: false, owes_flush: false, gathered: Vec::new(), written: 0 };
     let outgoing = Arc::new(Mutex::new(outgoing));
@@ -42,15 +39,14 @@ pub fn cork<S>(stream: S) -> (Corked<S>, Cork<S>) {
 }
 
 impl<S: AsyncWrite + Unpin> Cork<S> {
-    /// Runs what speaks on the stream. If it ends without a shutdown, what the socket does not take at once is left to whoever
-    /// has the stream then.
+    /// Drives `connection`, flushing its writes after each poll. If it completes without a shutdown, any bytes still buffered are flushed by the next user of the stream.
     ///
     /// # Errors
-    /// Those of `talk`, or of the socket.
+    /// Returns errors from `connection` or from the socket.
     pub async fn around<E: From<io::Error>>(self, talk: impl Future<Output = Result<(), E>>) -> Result<(), E> {
         let mut talk = pin!(talk);
         poll_fn(|cx| {
-            // Before, too: who always has something to read would use up the task's budget, poll after poll.
+            // Also flush before polling. A connection that always has input would otherwise exhaust the task's cooperative budget and starve its writes.
             self.set(true, cx)?;
             let outcome = talk.as_mut().poll(cx);
             self.set(false, cx)?;
@@ -69,10 +65,10 @@ impl<S: AsyncWrite + Unpin> Cork<S> {
 struct Outgoing<S> {
     stream: S,
     is_corked: bool,
-    /// Something was written since the last flush that reached the stream.
+    /// Whether data was written since the underlying stream was last flushed.
     owes_flush: bool,
     gathered: Vec<u8>,
-    /// Bytes of `gathered` that the stream has taken.
+    /// Number of bytes of `buffer` already written to the stream.
     written: usize,
 }
 
@@ -118,7 +114,7 @@ impl<S: AsyncWrite + Unpin> Outgoing<S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Flushes as far as the stream allows now; the task is woken for the rest.
+    /// Flushes as much as possible without blocking. The task is woken when it can flush the rest.
     fn push(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         match self.poll_flush(cx) {
             Poll::Ready(outcome) => outcome,
@@ -130,7 +126,7 @@ impl<S: AsyncWrite + Unpin> Outgoing<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let mut outgoing = self.0.lock();
-        // Who took the connection over may wait for a client that waits for the last words before.
+        // Flush first to avoid a deadlock after an upgrade: the client may be waiting for bytes that are still buffered.
         if !outgoing.is_corked {
             outgoing.push(cx)?;
         }
@@ -157,7 +153,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let mut outgoing = self.0.lock();
-        // Also where nothing was written: TLS may have something of its own to say.
+        // Flush even if nothing was written, because the TLS layer may have pending records.
         outgoing.owes_flush = true;
         if outgoing.is_corked { Poll::Ready(Ok(())) } else { outgoing.poll_flush(cx) }
     }

@@ -29,6 +29,8 @@ pub fn is_bundle(text: &[u8]) -> bool {
 pub struct ChainVerifier(Arc<Roots>);
 
 impl ChainVerifier {
+    /// Creates a verifier that trusts `ca`.
+    ///
     /// # Errors
     /// `ca` is not a DER certificate.
     pub fn new(ca: &[u8]) -> Result<ChainVerifier, String> {

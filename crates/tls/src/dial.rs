@@ -1,4 +1,4 @@
-//! TCP connections to a name, as Go's `net.Dialer` makes them: an address that swallows packets keeps nobody from the next one.
+//! TCP dialing with fallback between addresses, like Go's `net.Dialer`. An unresponsive address does not block the next one.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -6,14 +6,13 @@ use std::time::Duration;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
-/// An address that has not answered for so long gets company (Go's `FallbackDelay`, RFC 8305).
+/// How long to wait for a connection attempt before also trying the next address (Go's `FallbackDelay`, RFC 8305).
 const COMPANY: Duration = Duration::from_millis(300);
 
-/// Connects to whichever of these addresses answers first, from an address of this host where one is given. They are tried in
-/// their order.
+/// Tries the addresses in order and returns the first connection that succeeds. `from` is an optional source address.
 ///
 /// # Errors
-/// The first failure, when all of them failed; there is no address.
+/// Returns the first error if all attempts fail, or an error if there are no addresses.
 pub async fn dial(addresses: impl IntoIterator<Item = SocketAddr>, from: Option<IpAddr>) -> io::Result<TcpStream> {
     let mut left = addresses.into_iter().peekable();
     let (mut trying, mut failed) = (JoinSet::new(), None);
@@ -30,7 +29,7 @@ pub async fn dial(addresses: impl IntoIterator<Item = SocketAddr>, from: Option<
             Some(Ok(Err(e))) => e,
             Some(Err(e)) => io::Error::other(e),
             None => {
-                return Err(failed.unwrap_or_else(|| io::Error::other("the name has no address that could be tried")));
+                return Err(failed.unwrap_or_else(|| io::Error::other("no suitable address found")));
             }
         };
         failed.get_or_insert(e);
@@ -51,31 +50,31 @@ mod tests {
 
     #[tokio::test]
     async fn an_address_that_says_nothing_is_not_waited_for() {
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("loopback is there");
-        let there = listener.local_addr().expect("it is bound");
-        // A full backlog: the kernel drops what knocks.
-        let deaf = TcpSocket::new_v4().expect("a socket");
-        deaf.bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
-        let deaf = deaf.listen(0).expect("it listens");
-        let silent = deaf.local_addr().expect("it is bound");
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
+        let there = listener.local_addr().expect("listener has an address");
+        // Fill the listen backlog so that the kernel drops further connection attempts.
+        let deaf = TcpSocket::new_v4().expect("failed to create a socket");
+        deaf.bind("127.0.0.1:0".parse().expect("invalid address")).expect("failed to bind");
+        let deaf = deaf.listen(0).expect("failed to listen");
+        let silent = deaf.local_addr().expect("listener has an address");
         let mut full = Vec::new();
         while let Ok(Ok(stream)) = tokio::time::timeout(COMPANY, TcpStream::connect(silent)).await {
             full.push(stream);
         }
         let begun = Instant::now();
-        let stream = dial([silent, there], None).await.expect("the second one answers");
-        assert_eq!(stream.peer_addr().expect("it is connected"), there);
-        assert!(begun.elapsed() >= COMPANY, "the first one had its time");
+        let stream = dial([silent, there], None).await.expect("the second address is reachable");
+        assert_eq!(stream.peer_addr().expect("stream is connected"), there);
+        assert!(begun.elapsed() >= COMPANY, "the fallback must wait for its delay");
     }
 
     #[tokio::test]
     async fn a_refusal_leads_to_the_next_at_once_and_the_first_failure_is_told() {
-        // Port 1: nobody listens there.
+        // Nothing listens on port 1.
         let free = ([127, 0, 0, 1], 1).into();
-        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("loopback is there");
-        let there = listener.local_addr().expect("it is bound");
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
+        let there = listener.local_addr().expect("listener has an address");
         assert!(dial([free, there], Some([127, 0, 0, 1].into())).await.is_ok());
-        assert_eq!(dial([free], None).await.expect_err("nobody").kind(), io::ErrorKind::ConnectionRefused);
+        assert_eq!(dial([free], None).await.expect_err("the port is closed").kind(), io::ErrorKind::ConnectionRefused);
         assert!(dial([], None).await.is_err());
     }
 }

@@ -1,26 +1,25 @@
-//! TLS as etcd speaks it: to clients, between members, and from its clients (etcd `client/pkg/transport`).
+//! TLS for etcd's client and peer listeners and for outgoing connections (etcd `client/pkg/transport`).
 //!
 //! ```text
-//! Settings (flags) ─► material (files: chain, key, CA, CRL) ─► Live ─┬─► Server: handshake ─► stream and who is there
-//!                         ▲ looked at again for every handshake      └─► Client: handshake ─► stream
+//! Settings (flags) ─► material (chain, key, CA, CRL) ─► CertStore ─┬─► Server: handshake ─► stream, client identity
+//!                         ▲ checked for changes on each handshake  └─► Client: handshake ─► stream
 //! ```
-//! | module | what it knows |
+//! | module | responsibility |
 //! |---|---|
-//! | `settings` | which files and rules; etcd's texts for what contradicts itself |
-//! | `material` · `live` | the files' contents, as one set that is swapped when they change |
+//! | `settings` | file paths and TLS options, and their validation |
+//! | `material` · `store` | the files' contents, reloaded as one set when they change |
 //! | `files` · `pem` · `keys` | reading files and pipes; PEM blocks; keys and signatures |
-//! | `x509` | certificate parsing and chain verification, with the verdicts of Go's `crypto/x509` |
+//! | `x509` | certificate parsing and chain verification, compatible with Go's `crypto/x509` |
 //! | `verify` | authenticating the other side: chain, then allow lists and revocation |
-//! | `server` · `client` · `paced` | handshakes, and how many steps of them a thread does at a time |
-//! | `dial` | the connection below: to whichever address of a name answers first |
+//! | `server` · `client` · `limiter` | handshakes, and per-thread limits on them |
+//! | `dial` | TCP connections with fallback between addresses |
 //! | `tunnel` | tunnels through HTTP and SOCKS5 proxies |
-//! | `cork` | what is said at once leaves in one write, and so in as few records as can be |
-//! | `address` | whether a member's certificate is for the address that it comes from |
-//! | `self_made` | `--auto-tls` |
-//! | `words` | failures as Go tells them: scripts match on them |
+//! | `cork` | coalescing writes into fewer system calls and TLS records |
+//! | `address` | checking a peer's certificate against its source address |
+//! | `self_signed` | certificates for `--auto-tls` |
+//! | `errors` | Go's error messages, which scripts match on |
 //!
-//! Invariants: a set of files counts as a whole or not at all; connections that stand are never touched; nobody resumes a
-//! session, so that every connection was judged by the newest rules.
+//! Invariants: a set of files is reloaded completely or not at all. A reload never affects established connections. Session resumption is disabled, so every new connection is verified against the current files.
 
 mod address;
 mod client;

@@ -1,8 +1,6 @@
-//! The set of files in use, and its successors: it is looked at for every handshake whether the files are still what they
-//! were (a `stat` each); if not, they are read again, and count if they go together.
+//! Hot reloading of TLS files. Every handshake calls `stat` on each file. If any changed, all are read again and take effect only if they are valid together.
 //!
-//! Go's etcd reads certificate and key for each handshake, one after the other, and the authorities once: a certificate that
-//! was replaced before its key breaks handshakes, and a new authority needs a restart (etcd#11555).
+//! Go etcd reads the certificate and key separately on each handshake, and the CAs only once. There, replacing a certificate before its key breaks handshakes, and a new CA requires a restart (etcd#11555).
 
 use crate::files::Stamp;
 use crate::material::{Material, Roots, stamps};
@@ -15,18 +13,18 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-/// Certificates that end sooner are warned of when they are read, days.
+/// A warning is logged when a loaded certificate expires in fewer than this many days.
 const SHORT_DAYS: i64 = 30;
 const DAY_S: u64 = 86_400;
-/// How often files that are no good are read again though they have not changed: what failed may have been the reading.
+/// Interval between retries of a failed reload when the files have not changed, because the read error may have been transient.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Settings and the files they name.
+/// TLS settings with the current contents of their files, which are reloaded when they change.
 #[derive(Debug)]
 pub struct Live {
     settings: Settings,
     provider: Arc<CryptoProvider>,
-    /// The operating system's, once somebody needed them.
+    /// The operating system's root CAs, loaded on first use.
     system: OnceLock<Result<Arc<Roots>, String>>,
     current: Mutex<Current>,
     reloads: AtomicU64,
@@ -35,26 +33,26 @@ pub struct Live {
 
 #[derive(Debug)]
 struct Current {
-    /// Of the files that were read last, whether or not they were any good.
+    /// File metadata at the last load attempt, whether or not it succeeded.
     stamps: Vec<Stamp>,
     material: Arc<Material>,
-    /// Why the newest files do not count, and when they were read.
+    /// The error and time of the last reload, if it failed.
     stale: Option<(String, Instant)>,
 }
 
-/// When a file's certificate ends.
+/// The time left until a certificate file expires.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expiry {
     pub file: String,
-    /// Whole days from now; negative: it has ended.
+    /// Whole days until expiry. Negative if the certificate has expired.
     pub days: i64,
 }
 
 impl Live {
-    /// Reads the files.
+    /// Validates the settings and loads their files.
     ///
     /// # Errors
-    /// Settings or files that contradict each other, or a file that is not what it should be; etcd's and Go's texts.
+    /// Fails if the settings conflict or a file is unreadable or invalid. Messages match Go etcd's.
     pub fn open(settings: Settings) -> Result<Arc<Live>, String> {
         settings.check()?;
         let provider = Arc::new(settings.provider()?);
@@ -80,10 +78,10 @@ impl Live {
         &self.provider
     }
 
-    /// The newest set that goes together.
+    /// Returns the latest valid set of files, reloading it first if needed.
     pub(crate) fn material(&self) -> Arc<Material> {
         let mut current = self.current.lock();
-        // Before they are read: what is written meanwhile is seen the next time.
+        // Take the stamps before reading, so that a concurrent write is detected next time.
         let stamps = stamps(&self.settings);
         let has_changed = stamps != current.stamps;
         if has_changed || current.stale.as_ref().is_some_and(|(_, read)| read.elapsed() >= AGAIN) {
@@ -106,7 +104,7 @@ impl Live {
                     "cert-file" = self.settings.cert,
                     "trusted-ca-file" = self.settings.trusted_ca,
                     "crl-file" = self.settings.crl,
-                    "TLS files have changed; new connections use the new ones"
+                    "reloaded TLS files; new connections will use them"
                 );
             }
             Err(why) => {
@@ -115,7 +113,7 @@ impl Live {
                     tracing::warn!(
                         error = why,
                         "cert-file" = self.settings.cert,
-                        "TLS files have changed and do not go together; those that were read before stay in use"
+                        "failed to reload TLS files; keeping the previous ones"
                     );
                 }
                 current.stale = Some((why, Instant::now()));
@@ -126,7 +124,7 @@ impl Live {
     /// Returns the trusted certificates: those of the CA file, or the operating system's if no file is configured.
     ///
     /// # Errors
-    /// There are none.
+    /// Fails if there are no trusted certificates.
     pub(crate) fn roots(&self, material: &Material) -> Result<Arc<Roots>, String> {
         self.check_roots(material)?;
         match &material.roots {
@@ -145,29 +143,29 @@ impl Live {
         }
     }
 
-    /// The names of the certificate that is shown to servers, where one is.
+    /// Returns the names in the client certificate, if one is configured.
     pub fn own_names(&self) -> Option<Names> {
         let material = self.material();
         let leaf = material.showing.as_ref()?.cert.first()?;
         Certificate::parse(leaf).ok().map(|leaf| leaf.names())
     }
 
-    /// How often new files were taken into use.
+    /// Returns the number of successful reloads.
     pub fn reloads(&self) -> u64 {
         self.reloads.load(Ordering::Relaxed)
     }
 
-    /// How often changed files were of no use.
+    /// Returns the number of failed reloads.
     pub fn failures(&self) -> u64 {
         self.failures.load(Ordering::Relaxed)
     }
 
-    /// Why the files that are there now are not those in use; `None`: they are.
+    /// Returns the error of the last reload, or `None` if the files on disk are the ones in use.
     pub fn stale(&self) -> Option<String> {
         self.current.lock().stale.as_ref().map(|(why, _)| why.clone())
     }
 
-    /// When the certificates in use end, by file. Files that have changed are looked at first, as for a handshake.
+    /// Returns the expiry of each certificate file in use, after reloading any changes.
     pub fn expiries(&self) -> Vec<Expiry> {
         let ends = self.material();
         ends.ends.iter().map(|(file, end)| Expiry { file: file.clone(), days: days_to(*end) }).collect()
@@ -187,7 +185,7 @@ fn warn_of_ends(material: &Material) {
         let days = days_to(*end);
         if days < SHORT_DAYS {
             let when = words::time(*end);
-            tracing::warn!(file, days, "not-after" = when, "a certificate ends soon, or has ended: replace the file");
+            tracing::warn!(file, days, "not-after" = when, "certificate has expired or expires soon; replace the file");
         }
     }
 }

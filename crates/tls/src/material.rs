@@ -20,7 +20,7 @@ pub(crate) struct Material {
     pub serving: Option<Arc<CertifiedKey>>,
     /// The certificate presented to servers.
     pub showing: Option<Arc<CertifiedKey>>,
-    /// `None` if no CA file is configured. May be empty.
+    /// The trusted CAs, or `None` if no CA file is configured. The set may be empty.
     pub roots: Option<Arc<Roots>>,
     pub revoked: Option<Revoked>,
     /// The earliest expiry in each certificate file.
@@ -118,7 +118,7 @@ impl Roots {
         let found = rustls_native_certs::load_native_certs().certs;
         let pool: Pool = found.iter().filter_map(|der| Certificate::parse(der).ok()).collect();
         if pool.is_empty() {
-            return Err("x509: no system root certificates available: name a file of authorities to trust".into());
+            return Err("x509: no system root certificates available: specify a trusted CA file".into());
         }
         Ok(Roots { pool, hints: Vec::new() })
     }

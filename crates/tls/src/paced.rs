@@ -1,12 +1,8 @@
-//! Handshakes side by side with everything else that a thread does.
+//! Per-thread limits that keep TLS handshakes from starving other work.
 //!
-//! Clients that connect and say nothing are waited for in a lobby. It is large enough for any that mean well, who say
-//! something at once; where it is full, who has waited longest has to go. So those who only connect can't take all the
-//! places that connections have.
+//! The number of connections that have not sent any data is bounded, and the oldest is evicted when the limit is reached. Legitimate clients send data immediately, so this only stops idle connections from using up the connection limit.
 //!
-//! A step of a handshake is up to a millisecond of arithmetic. A thousand clients that come at once would keep all others of
-//! the thread waiting for a second; so only a few steps are done between two rounds of the others. A client that is silent
-//! does no step and costs nobody anything.
+//! One handshake step takes up to a millisecond of CPU, so a thousand simultaneous clients could block a thread for a second. Only a few steps therefore run before other tasks get to run. A handshake that is waiting for input holds no permit.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -17,13 +13,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use tokio::sync::{Notify, Semaphore};
 
-/// Steps between two rounds of a thread's other work: about a millisecond.
+/// Maximum number of handshake steps before yielding to the thread's other tasks, about a millisecond of CPU.
 const STEPS_MAX: usize = 2;
 
-/// Clients of one thread that have not said anything yet. Past it: who has waited longest is sent away.
+/// Maximum number of connections per thread that have not sent their first message. Beyond it, the oldest is evicted.
 const LOBBY_MAX: usize = 256;
 
-/// One thread's handshakes.
+/// Limits the CPU time and pending connections of one thread's TLS handshakes.
 #[derive(Clone, Debug)]
 pub struct Pace {
     steps: Arc<Semaphore>,
@@ -36,7 +32,7 @@ struct Lobby {
     waiting: BTreeMap<u64, Arc<Notify>>,
 }
 
-/// The lobby was full: the client has to go.
+/// The connection was evicted because too many others were waiting for their first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SentAway;
 
@@ -46,7 +42,7 @@ impl Default for Pace {
     }
 }
 
-/// A client's place in the lobby, given back when dropped.
+/// Removes a connection from the pending set when dropped.
 struct Place<'a> {
     lobby: &'a Mutex<Lobby>,
     number: u64,
@@ -59,10 +55,10 @@ impl Drop for Place<'_> {
 }
 
 impl Pace {
-    /// Waits for what a client says first.
+    /// Awaits `first`, which reads a client's first message.
     ///
     /// # Errors
-    /// Others needed its place.
+    /// Fails if newer connections evict this one in the meantime.
     pub async fn await_first<F: Future>(&self, first: F) -> Result<F::Output, SentAway> {
         let (number, sent_away) = self.lobby.lock().enter();
         let _place = Place { lobby: &self.lobby, number };
@@ -73,16 +69,16 @@ impl Pace {
         }
     }
 
-    /// Polls `work` only in its turn.
+    /// Runs `work`, acquiring a permit for each poll.
     pub async fn run<F: Future>(&self, work: F) -> F::Output {
         let mut work = pin!(work);
         let bell = Arc::new(Bell::default());
         loop {
-            // Never closed.
+            // The semaphore is never closed, so this cannot fail.
             let turn = self.steps.acquire().await;
             let own = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
             let step = bell.poll(work.as_mut(), &own);
-            // The turn lasts until the others had theirs.
+            // Hold the permit until the thread's other tasks have run.
             tokio::task::yield_now().await;
             drop(turn);
             match step {
@@ -107,7 +103,7 @@ impl Lobby {
     }
 }
 
-/// Whether the work can go on: the task is also woken for its turn.
+/// A waker that records whether the inner future was woken, as opposed to the task being woken for a permit.
 #[derive(Debug, Default)]
 struct Bell {
     rung: AtomicBool,
@@ -146,7 +142,7 @@ mod tests {
 
     #[test]
     fn others_have_their_turn_between_a_few_steps() {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime without IO");
+        let runtime = tokio::runtime::Builder::new_current_thread().build().expect("failed to build the runtime");
         let local = tokio::task::LocalSet::new();
         local.block_on(&runtime, async {
             let (pace, steps) = (Pace::default(), Rc::new(Cell::new(0)));
@@ -173,9 +169,9 @@ mod tests {
                 }
             });
             for handshake in handshakes {
-                handshake.await.expect("no panic");
+                handshake.await.expect("task panicked");
             }
-            other.await.expect("no panic");
+            other.await.expect("task panicked");
             let rounds = rounds.borrow();
             let most = rounds.windows(2).map(|w| w[1] - w[0]).max();
             assert!(most <= Some(2 * STEPS_MAX), "{rounds:?}");
@@ -191,12 +187,12 @@ mod tests {
             async move { pace.run(receive).await }
         });
         tokio::task::yield_now().await;
-        // Those that wait have no turn.
+        // A pending future holds no permit, so others can run.
         for n in 0..5 {
             assert_eq!(pace.run(async { n }).await, n);
         }
-        send.send(7).expect("somebody waits");
-        assert_eq!(waiting.await.expect("no panic"), Ok(7));
+        send.send(7).expect("receiver is alive");
+        assert_eq!(waiting.await.expect("task panicked"), Ok(7));
     }
 
     #[tokio::test]
@@ -205,8 +201,8 @@ mod tests {
         let silent = |pace: Pace| tokio::spawn(async move { pace.await_first(std::future::pending::<()>()).await });
         let waiting: Vec<_> = (0..=LOBBY_MAX).map(|_| silent(pace.clone())).collect();
         let mut waiting = waiting.into_iter();
-        let oldest = waiting.next().expect("there are many");
-        assert_eq!(oldest.await.expect("no panic"), Err(SentAway));
+        let oldest = waiting.next().expect("tasks were spawned");
+        assert_eq!(oldest.await.expect("task panicked"), Err(SentAway));
         assert_eq!(pace.lobby.lock().waiting.len(), LOBBY_MAX);
         waiting.for_each(|task| task.abort());
         assert_eq!(pace.await_first(async { 7 }).await, Ok(7));

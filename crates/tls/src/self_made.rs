@@ -1,4 +1,4 @@
-//! `--auto-tls`: a certificate that nobody signed, made at the first start and kept (etcd `transport.SelfCert`).
+//! Self-signed certificates for `--auto-tls`, generated on first startup and then reused (etcd `transport.SelfCert`).
 
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P521_SHA512};
 use std::fs::{DirBuilder, File, OpenOptions};
@@ -8,21 +8,20 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-/// A certificate's end has four digits for its year.
+/// Maximum validity in years, because X.509 encodes the expiry year in four digits.
 const YEARS_MAX: u64 = 5000;
 
-/// The files of a certificate of one's own.
+/// Paths of a self-signed certificate and its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SelfMade {
     pub cert: PathBuf,
     pub key: PathBuf,
 }
 
-/// The certificate in a folder, `cert.pem` and `key.pem`; made if it is not there, for these hosts (names or addresses,
-/// without ports) and so many years.
+/// Returns the paths of `cert.pem` and `key.pem` in `dir`. If either is missing, generates a certificate for `hosts` (names or IP addresses, without ports) that is valid for `years`.
 ///
 /// # Errors
-/// The files can't be made.
+/// Fails if `years` is out of range or the files cannot be created.
 pub fn self_made(folder: &Path, hosts: &[String], years: u64) -> Result<SelfMade, String> {
     if years == 0 {
         return Err("selfSignedCertValidity is invalid,it should be greater than 0".into());
@@ -30,7 +29,7 @@ pub fn self_made(folder: &Path, hosts: &[String], years: u64) -> Result<SelfMade
     if years > YEARS_MAX {
         return Err(format!("--self-signed-cert-validity={years} is more than {YEARS_MAX} years"));
     }
-    let failed = |e: std::io::Error| format!("cannot make a certificate in {}: {}", folder.display(), go::os_text(&e));
+    let failed = |e: std::io::Error| format!("failed to create a self-signed certificate in {}: {}", folder.display(), go::os_text(&e));
     DirBuilder::new().recursive(true).mode(0o700).create(folder).map_err(failed)?;
     let folder = folder.canonicalize().map_err(failed)?;
     let made = SelfMade { cert: folder.join("cert.pem"), key: folder.join("key.pem") };
@@ -42,8 +41,8 @@ pub fn self_made(folder: &Path, hosts: &[String], years: u64) -> Result<SelfMade
         "certificate-validity-bound-not-after" = crate::words::time(until),
         "automatically generate certificates"
     );
-    let (cert, key) = sign(hosts, until).map_err(|e| format!("cannot make a certificate: {e}"))?;
-    // The key first: a crash in between leaves no certificate without one.
+    let (cert, key) = sign(hosts, until).map_err(|e| format!("failed to generate a self-signed certificate: {e}"))?;
+    // Write the key first, so that a crash cannot leave a certificate without its key.
     write(&made.key, 0o600, &key).map_err(failed)?;
     write(&made.cert, 0o666, &cert).map_err(failed)?;
     tracing::info!(path = %made.cert.display(), "created cert file");

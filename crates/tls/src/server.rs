@@ -1,4 +1,4 @@
-//! The server's side of a handshake.
+//! The server side of a TLS handshake.
 
 use crate::live::Live;
 use crate::paced::{Pace, SentAway};
@@ -15,39 +15,41 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake};
 
-/// For a whole handshake (Go's etcd has the same).
+/// Timeout of the whole handshake, as in Go etcd.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Why a client that said nothing had to go.
-const CROWD: &str = "closed for others to have room: too many connections have not begun a handshake";
+/// Error message for a connection that was evicted before it sent a ClientHello.
+const CROWD: &str = "closed idle connection: too many connections have not started a TLS handshake";
 
 /// An encrypted connection to a client.
 pub type ServerStream<S> = tokio_rustls::server::TlsStream<S>;
 
-/// Takes connections by the newest files.
+/// A TLS acceptor that always uses the current certificate files.
 #[derive(Debug)]
 pub struct Server {
     live: Arc<Live>,
-    /// Application protocols, best first; none: whatever the client has in mind.
+    /// ALPN protocols in order of preference. If empty, any client is accepted without ALPN.
     protocols: Vec<Vec<u8>>,
 }
 
-/// A connection that did not come to be.
+/// An incoming connection that failed the handshake or a later check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejected {
-    /// In Go's words.
+    /// The error message, as Go formats it.
     pub error: String,
-    /// The name that the client asked for.
+    /// The server name that the client requested through SNI.
     pub server_name: String,
-    /// Of the certificate that the client showed.
+    /// The names in the client's certificate, if it presented one.
     pub names: Option<Names>,
-    /// The client went away: nothing to worry about.
+    /// Whether the client simply disconnected, which is logged only at debug level.
     pub left: bool,
 }
 
 impl Server {
+    /// Creates an acceptor that offers the given ALPN protocols.
+    ///
     /// # Errors
-    /// There is no certificate to show, or nobody to trust where certificates are demanded.
+    /// Fails if there is no server certificate, or if client certificates are required but there are no trusted CAs.
     pub fn new(live: Arc<Live>, protocols: &[&str]) -> Result<Server, String> {
         if live.settings().is_empty() {
             return Err("KeyFile and CertFile are not presented".into());
@@ -75,17 +77,16 @@ impl Server {
         };
         let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(serving)));
         config.alpn_protocols.clone_from(&self.protocols);
-        // A session that is resumed would pass by who has been revoked, or taken off a list, since.
+        // Disable resumption, because a resumed session would skip the revocation and allow list checks.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(Arc::new(config))
     }
 
-    /// Shakes hands, at most 10 s long. A silent client costs nothing but its connection; the arithmetic is done at a
-    /// thread's `pace`.
+    /// Performs the server handshake with a 10 second timeout. `limiter` schedules the CPU-intensive steps, and an idle client uses only its connection.
     ///
     /// # Errors
-    /// No hands were shaken. The client has been sent an alert.
+    /// Fails if the handshake does not complete. For TLS errors, the client has been sent an alert.
     pub async fn handshake<S>(&self, stream: S, pace: &Pace) -> Result<ServerStream<S>, Rejected>
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -120,10 +121,10 @@ impl Server {
     }
 }
 
-/// Whose certificate a client showed, verified; `None`: it showed none.
+/// Returns the names in the client's verified certificate, or `None` if it presented none.
 pub fn names_shown<S>(stream: &ServerStream<S>) -> Option<Names> {
     let leaf = stream.get_ref().1.peer_certificates()?.first()?;
-    // It was read when it was verified.
+    // The certificate already parsed successfully during verification.
     Certificate::parse(leaf).ok().map(|leaf| leaf.names())
 }
 
@@ -135,13 +136,13 @@ impl std::fmt::Display for Rejected {
 impl std::error::Error for Rejected {}
 
 impl Rejected {
-    /// Of a client with whom hands were shaken.
+    /// Creates a rejection for a connection that has already completed its handshake.
     pub fn of<S>(stream: &ServerStream<S>, error: String) -> Rejected {
         let server_name = stream.get_ref().1.server_name().unwrap_or_default().to_owned();
         Rejected { error, server_name, names: names_shown(stream), left: false }
     }
 
-    /// Logs it as etcd does; `endpoint` is `client` or `peer`.
+    /// Logs the rejection in Go etcd's format. `endpoint` is `client` or `peer`.
     pub fn log(&self, endpoint: &str, remote: &str) {
         let Rejected { error, server_name, names, left } = self;
         let (error, server_name) = (error.as_str(), server_name.as_str());

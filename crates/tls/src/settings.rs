@@ -1,59 +1,59 @@
-//! Which files and rules there are, as flags say it (etcd `transport.TLSInfo`).
+//! TLS file paths and options (etcd `transport.TLSInfo`).
 
 use crate::p521::P521;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::{ProtocolVersion, SupportedCipherSuite, SupportedProtocolVersion};
 
-/// A version of the protocol that etcd's flags can name.
+/// A TLS protocol version that etcd's flags accept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Version {
     Tls12,
     Tls13,
 }
 
-/// Files (empty: none) and rules of one kind of listener and of the connections that go with it.
+/// TLS settings for one kind of listener and the corresponding outgoing connections. An empty path means unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     pub cert: String,
     pub key: String,
-    /// What is shown to others where it is not `cert`.
+    /// Certificate file for outgoing connections. Defaults to `cert`.
     pub client_cert: String,
     pub client_key: String,
-    /// Signs those who connect, and those that are connected to. Servers with it demand certificates.
+    /// CA file for verifying both clients and servers. Setting it makes a listener require client certificates.
     pub trusted_ca: String,
-    /// Revoked certificates.
+    /// Path of the certificate revocation list.
     pub crl: String,
-    /// Certificates are demanded.
+    /// Whether clients must present a certificate.
     pub client_cert_auth: bool,
-    /// Of the other side's certificate, where not empty: its common name has to be among these,
+    /// If not empty, the remote certificate's common name must be in this list.
     pub allowed_cns: Vec<String>,
-    /// or it has to be valid for one of these.
+    /// If not empty, the remote certificate must be valid for one of these host names.
     pub allowed_hostnames: Vec<String>,
     pub min: Option<Version>,
     pub max: Option<Version>,
-    /// By their IANA names; TLS 1.2 only. Empty: all that are safe.
+    /// IANA names of the allowed TLS 1.2 cipher suites. Empty allows all supported suites.
     pub suites: Vec<String>,
-    /// Servers' certificates have to be valid for this instead of the host that was dialled.
+    /// Name to verify server certificates against, instead of the dialed host.
     pub server_name: Option<String>,
-    /// Any server will do.
+    /// Whether to skip verification of server certificates.
     pub skip_verify: bool,
 }
 
 impl Settings {
-    /// Whether there is nothing to serve with.
+    /// Returns whether neither a certificate nor a key is configured.
     pub fn is_empty(&self) -> bool {
         self.cert.is_empty() && self.key.is_empty()
     }
 
-    /// Whether who connects has to show a certificate.
+    /// Returns whether clients must present a certificate.
     pub fn demands_certificates(&self) -> bool {
         self.client_cert_auth || !self.trusted_ca.is_empty()
     }
 
-    /// What contradicts itself.
+    /// Checks that the settings are consistent.
     ///
     /// # Errors
-    /// etcd's text.
+    /// Returns Go etcd's message if a certificate and key are not given together, or if both allow lists are set.
     pub(crate) fn check(&self) -> Result<(), String> {
         if self.cert.is_empty() != self.key.is_empty() {
             let (key, cert) = (&self.key, &self.cert);
@@ -75,17 +75,17 @@ impl Settings {
         Ok(())
     }
 
-    /// The cryptography that these settings leave.
+    /// Returns a crypto provider restricted to the configured cipher suites.
     ///
     /// # Errors
-    /// None of the cipher suites can be had.
+    /// Fails if none of the configured suites is supported.
     pub(crate) fn provider(&self) -> Result<CryptoProvider, String> {
         let mut provider = aws_lc_rs::default_provider();
         provider.kx_groups.extend([aws_lc_rs::kx_group::SECP256R1MLKEM768, &P521]);
         if self.suites.is_empty() {
             return Ok(provider);
         }
-        // Of TLS 1.3 none can be left out, as in Go.
+        // As in Go, TLS 1.3 suites cannot be disabled.
         let wanted = |suite: &SupportedCipherSuite| {
             suite.tls13().is_some() || self.suites.iter().any(|name| is_named(suite, name))
         };
@@ -93,8 +93,7 @@ impl Settings {
             if !provider.cipher_suites.iter().any(|suite| is_named(suite, name)) {
                 tracing::warn!(
                     suite = name,
-                    "a cipher suite of --cipher-suites is not offered: this server has those with forward secrecy and \
-                     authenticated encryption only"
+                    "ignoring unsupported entry in --cipher-suites; only AEAD suites with forward secrecy are supported"
                 );
             }
         }
@@ -103,14 +102,14 @@ impl Settings {
         match provider.cipher_suites.iter().any(named) {
             true => Ok(provider),
             false => Err(format!(
-                "none of the cipher suites {} is one that this server has: name some of {}",
+                "none of the cipher suites {} is supported; choose from {}",
                 self.suites.join(","),
                 names().join(",")
             )),
         }
     }
 
-    /// The versions that these settings leave, newest first.
+    /// Returns the enabled protocol versions, newest first.
     pub(crate) fn versions(&self) -> Vec<&'static SupportedProtocolVersion> {
         let in_range = |version: &&&SupportedProtocolVersion| {
             let version = match version.version {
@@ -123,13 +122,13 @@ impl Settings {
     }
 }
 
-/// Go's names: IANA's, and two without their hash.
+/// Returns whether `name` refers to `suite`. Go accepts IANA names and two legacy names without the hash suffix.
 fn is_named(suite: &SupportedCipherSuite, name: &str) -> bool {
     let own = iana(suite);
     own == name || own.strip_suffix("_SHA256") == Some(name)
 }
 
-/// rustls has `TLS13_` where IANA has `TLS_`.
+/// Returns a suite's IANA name, which starts with `TLS_` where rustls uses `TLS13_`.
 fn iana(suite: &SupportedCipherSuite) -> String {
     suite.suite().as_str().unwrap_or_default().replacen("TLS13_", "TLS_", 1)
 }

@@ -1,4 +1,4 @@
-//! Failures as Go's `crypto/tls` and `crypto/x509` tell them: logs of etcd are searched for these texts.
+//! Formats TLS errors like Go's `crypto/tls` and `crypto/x509`, because operators search etcd's logs for those messages.
 
 use crate::x509::der::EPOCH;
 use jiff::SignedDuration;
@@ -6,7 +6,7 @@ use rustls::{AlertDescription, Error, PeerIncompatible};
 use std::io;
 use std::time::SystemTime;
 
-/// A failed handshake, read or write, in Go's words; what is not TLS's, as it is.
+/// Formats an error from a TLS handshake, read or write the way Go does.
 pub fn told(e: &io::Error) -> String {
     match e.get_ref().and_then(|inner| inner.downcast_ref::<Error>()) {
         Some(error) => of(error),
@@ -18,15 +18,15 @@ pub fn told(e: &io::Error) -> String {
     }
 }
 
-/// What stands before an alert.
+/// Prefix of Go's message for a TLS alert received from the remote side.
 const ALERT: &str = "remote error: tls: ";
 
-/// The alert in a text of [`told`], where there is one.
+/// Extracts the alert description from a message returned by [`format_error`], if it has one.
 pub fn alert(told: &str) -> Option<&str> {
     told.strip_prefix(ALERT)
 }
 
-/// An error of TLS in Go's words.
+/// Returns Go's message for a rustls error.
 pub(crate) fn of(error: &Error) -> String {
     match error {
         Error::AlertReceived(alert) => format!("{ALERT}{}", of_alert(*alert)),
@@ -53,7 +53,7 @@ fn of_incompatible(why: &PeerIncompatible) -> String {
     }
 }
 
-/// Go's `alertText`.
+/// Returns Go's description of a TLS alert (`alertText`).
 pub(crate) fn of_alert(alert: AlertDescription) -> String {
     use AlertDescription as A;
     let text = match alert {

@@ -1,4 +1,4 @@
-//! What is said in one poll leaves in one write, and nothing is lost or kept back by it.
+//! Tests that corking coalesces the writes of one poll without losing or delaying data.
 
 use parking_lot::Mutex;
 use std::io;
@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufWriter, duplex};
 
-/// A socket that takes everything, and remembers in which writes.
+/// A mock socket that accepts all data and records each write.
 #[derive(Clone, Default)]
 struct Writes(Arc<Mutex<Vec<Vec<u8>>>>);
 
@@ -27,13 +27,13 @@ impl AsyncWrite for Writes {
     }
 }
 
-/// As h2 writes a frame.
+/// Writes and flushes `bytes`, the way h2 writes a frame.
 async fn say(stream: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Result<()> {
     stream.write_all(bytes).await?;
     stream.flush().await
 }
 
-/// `None` where all wait for one another: the tests' clock goes on only then.
+/// Runs `work` and returns `None` if it deadlocks. The paused clock advances only when all tasks are idle.
 async fn unless_stuck<T>(work: impl Future<Output = T>) -> Option<T> {
     tokio::select! {
         biased;
@@ -56,7 +56,7 @@ async fn each_poll_is_one_write_however_often_it_flushes() {
     assert_eq!(*writes.0.lock(), [&b"value, trailers"[..], b"event"]);
 }
 
-/// Two connections at once, which share their thread's buffer.
+/// Runs two connections concurrently, so that they share the thread's spare buffer.
 #[tokio::test(start_paused = true)]
 async fn slow_readers_get_all_in_order_before_the_end() {
     let converse = async |room: usize| {
@@ -72,12 +72,12 @@ async fn slow_readers_get_all_in_order_before_the_end() {
         };
         let mut heard = Vec::new();
         tokio::try_join!(cork.around(talk), theirs.read_to_end(&mut heard)).unwrap();
-        assert!(heard == frames.concat(), "through {room} bytes of room");
+        assert!(heard == frames.concat(), "data differs with a pipe capacity of {room} bytes");
     };
     unless_stuck(async { tokio::join!(converse(100), converse(70_000)) }).await.unwrap();
 }
 
-/// Below is a stream that wants to be flushed, as TLS does.
+/// The underlying stream is buffered and needs explicit flushes, like a TLS stream.
 #[tokio::test(start_paused = true)]
 async fn what_found_no_room_leaves_while_the_speaker_waits_for_something_else() {
     let (ours, mut theirs) = duplex(3);

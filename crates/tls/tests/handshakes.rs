@@ -1,4 +1,4 @@
-//! Handshakes in memory: certificates that no library of today makes, and files that change.
+//! In-memory TLS handshakes with legacy certificates, unusual chains and files that change.
 
 use rcgen::ExtendedKeyUsagePurpose::{self as Purpose, Any, ClientAuth, ServerAuth};
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
@@ -19,7 +19,7 @@ fn pair(name: &str) -> Settings {
     }
 }
 
-/// Whom the server saw, or why it saw nobody.
+/// Performs a handshake and returns the client identity that the server verified.
 async fn shake(server: &Arc<Live>, client: Settings) -> Result<Option<Names>, String> {
     let server = Server::new(server.clone(), &["h2"])?;
     let client = Client::new(Live::open(client)?, &["h2"])?;
@@ -34,8 +34,8 @@ async fn shake(server: &Arc<Live>, client: Settings) -> Result<Option<Names>, St
 #[tokio::test]
 async fn a_clients_certificate_may_be_of_version_1() {
     for version in [Version::Tls12, Version::Tls13] {
-        let server = Live::open(Settings { max: Some(version), ..pair("server") }).expect("the files are there");
-        let names = shake(&server, pair("one")).await.expect("it is let in").expect("it shows itself");
+        let server = Live::open(Settings { max: Some(version), ..pair("server") }).expect("failed to load TLS files");
+        let names = shake(&server, pair("one")).await.expect("handshake failed").expect("no client certificate");
         assert_eq!(names.common_name, "one", "{version:?}");
     }
 }
@@ -43,11 +43,11 @@ async fn a_clients_certificate_may_be_of_version_1() {
 #[tokio::test]
 async fn a_certificate_of_version_1_that_somebody_else_signed_stays_out() {
     let folder = Folder::new();
-    // An authority that has not signed it.
-    std::fs::copy(testdata("server.crt"), folder.0.join("ca.crt")).expect("a folder of our own");
+    // Trust a certificate that did not sign the client's.
+    std::fs::copy(testdata("server.crt"), folder.0.join("ca.crt")).expect("temporary directory is writable");
     let trusted_ca = folder.0.join("ca.crt").display().to_string();
-    let server = Live::open(Settings { trusted_ca, ..pair("server") }).expect("the files are there");
-    let refusal = shake(&server, pair("one")).await.expect_err("a stranger");
+    let server = Live::open(Settings { trusted_ca, ..pair("server") }).expect("failed to load TLS files");
+    let refusal = shake(&server, pair("one")).await.expect_err("an untrusted client must be rejected");
     assert_eq!(refusal, "tls: failed to verify certificate: x509: certificate signed by unknown authority");
 }
 
@@ -58,19 +58,19 @@ impl Folder {
         static COUNT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
         let n = COUNT.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let path = std::env::temp_dir().join(format!("oxetcd-tls-{}-{n}", std::process::id()));
-        std::fs::create_dir_all(&path).expect("the temporary folder is writable");
+        std::fs::create_dir_all(&path).expect("temporary directory is writable");
         Folder(path)
     }
 
     fn put(&self, from: &str, name: &str) -> String {
         let new = self.0.join("new");
-        std::fs::copy(testdata(from), &new).expect("a folder of our own");
-        std::fs::rename(&new, self.0.join(name)).expect("a folder of our own");
+        std::fs::copy(testdata(from), &new).expect("temporary directory is writable");
+        std::fs::rename(&new, self.0.join(name)).expect("temporary directory is writable");
         self.0.join(name).display().to_string()
     }
 
     fn write(&self, name: &str, text: &str) -> String {
-        std::fs::write(self.0.join(name), text).expect("a folder of our own");
+        std::fs::write(self.0.join(name), text).expect("temporary directory is writable");
         self.0.join(name).display().to_string()
     }
 }
@@ -81,18 +81,18 @@ impl Drop for Folder {
     }
 }
 
-/// A certificate that may sign others, and the issuer that it makes.
+/// Generates a CA and returns its PEM certificate and an issuer that signs with it.
 fn signer(name: &str, purposes: &[Purpose], by: Option<&Issuer<'_, KeyPair>>) -> (String, Issuer<'static, KeyPair>) {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.extended_key_usages = purposes.to_vec();
-    let key = KeyPair::generate().expect("keys can be made");
+    let key = KeyPair::generate().expect("failed to generate a key");
     let signed = by.map_or_else(|| params.self_signed(&key), |issuer| params.signed_by(&key, issuer));
-    (signed.expect("it signs").pem(), Issuer::new(params, key))
+    (signed.expect("failed to sign").pem(), Issuer::new(params, key))
 }
 
-/// Go asks of the whole chain, anchor included, whether it is for clients.
+/// Go checks the extended key usage of every certificate in the chain, including the root.
 #[tokio::test]
 async fn an_authority_for_servers_vouches_for_no_client() {
     let folder = Folder::new();
@@ -110,15 +110,15 @@ async fn an_authority_for_servers_vouches_for_no_client() {
             params.distinguished_name.push(DnType::CommonName, "client");
             params.extended_key_usages = vec![ClientAuth];
             params.is_ca = is_ca;
-            let key = KeyPair::generate().expect("keys can be made");
-            let leaf = params.signed_by(&key, &between_signs).expect("it signs").pem();
+            let key = KeyPair::generate().expect("failed to generate a key");
+            let leaf = params.signed_by(&key, &between_signs).expect("failed to sign").pem();
             let trusted_ca = folder.write("root.crt", &root);
             let client = Settings {
                 cert: folder.write("client.crt", &(leaf + &between)),
                 key: folder.write("client.key", &key.serialize_pem()),
                 ..pair("server")
             };
-            let server = Live::open(Settings { trusted_ca, ..pair("server") }).expect("the files go together");
+            let server = Live::open(Settings { trusted_ca, ..pair("server") }).expect("failed to load TLS files");
             match shake(&server, client).await {
                 Ok(names) => assert!(is_let_in && names.is_some(), "{is_ca:?} {between}"),
                 Err(why) => {
@@ -131,7 +131,7 @@ async fn an_authority_for_servers_vouches_for_no_client() {
     }
 }
 
-/// A client shows a certificate of this issuer's, and `above` with it, to a server that trusts these authorities.
+/// Performs a handshake with a client certificate signed by `issuer`, sent along with `intermediates`, against a server that trusts `trusted`.
 async fn shows_itself(
     folder: &Folder,
     issuer: &Issuer<'_, KeyPair>,
@@ -140,19 +140,19 @@ async fn shows_itself(
 ) -> Result<Option<Names>, String> {
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, "client");
-    let key = KeyPair::generate().expect("keys can be made");
-    let leaf = params.signed_by(&key, issuer).expect("it signs").pem();
+    let key = KeyPair::generate().expect("failed to generate a key");
+    let leaf = params.signed_by(&key, issuer).expect("failed to sign").pem();
     let client = Settings {
         cert: folder.write("client.crt", &(leaf + above)),
         key: folder.write("client.key", &key.serialize_pem()),
         ..pair("server")
     };
     let trusted_ca = folder.write("root.crt", trusted);
-    let server = Live::open(Settings { trusted_ca, ..pair("server") }).expect("the files go together");
+    let server = Live::open(Settings { trusted_ca, ..pair("server") }).expect("failed to load TLS files");
     shake(&server, client).await
 }
 
-/// Some show all the certificates they have; each that is looked at costs time.
+/// Some clients send every certificate they have. Unrelated ones must not use up the limit on chain building.
 #[tokio::test]
 async fn an_issuer_is_found_behind_many_certificates_of_others() {
     let folder = Folder::new();
@@ -165,7 +165,7 @@ async fn an_issuer_is_found_behind_many_certificates_of_others() {
     }
 }
 
-/// Go looks at the dates of authorities, too: who has an old one's key may sign whatever he likes.
+/// Go also checks the validity period of CAs, so that the key of an expired CA cannot issue accepted certificates.
 #[tokio::test]
 async fn an_authority_that_has_ended_vouches_for_nobody() {
     let folder = Folder::new();
@@ -174,8 +174,8 @@ async fn an_authority_that_has_ended_vouches_for_nobody() {
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         (params.not_before, params.not_after) = (rcgen::date_time_ymd(2000, 1, 1), rcgen::date_time_ymd(ends, 1, 1));
-        let key = KeyPair::generate().expect("keys can be made");
-        (params.self_signed(&key).expect("it signs").pem(), Issuer::new(params, key))
+        let key = KeyPair::generate().expect("failed to generate a key");
+        (params.self_signed(&key).expect("failed to sign").pem(), Issuer::new(params, key))
     };
     let ((old, old_signs), (new, new_signs)) = (authority("old", 2020), authority("new", 4000));
     for (issuer, trusted, is_let_in) in
@@ -260,7 +260,7 @@ async fn files_count_as_a_set_or_not_at_all() {
         trusted_ca: folder.put("ca.crt", "ca"),
         ..Settings::default()
     };
-    let server = Live::open(settings).expect("the files are there");
+    let server = Live::open(settings).expect("failed to load TLS files");
     assert!(server.expiries().iter().all(|expiry| expiry.days > 10_000), "{:?}", server.expiries());
     assert_eq!(server.expiries().len(), 2);
     folder.put("one.key", "key");
@@ -270,10 +270,10 @@ async fn files_count_as_a_set_or_not_at_all() {
     assert_eq!((server.reloads(), server.failures()), (0, 1));
     assert!(server.stale().is_some_and(|why| why.starts_with("tls: private key does not match")));
     folder.put("one.crt", "cert");
-    let refusal = shake(&server, pair("one")).await.expect_err("now its own certificate is of version 1");
+    let refusal = shake(&server, pair("one")).await.expect_err("the client must reject the reloaded v1 server certificate");
     assert!(!refusal.is_empty());
     folder.put("server.key", "key");
     folder.put("server.crt", "cert");
-    shake(&server, pair("one")).await.expect("all is well again");
+    shake(&server, pair("one")).await.expect("handshake must succeed with the restored files");
     assert_eq!(server.stale(), None);
 }

@@ -1,40 +1,40 @@
-//! What can be wrong with a log. Every variant says where, and its text says what to do.
+//! WAL errors. Each message gives the location of the problem and a remedy.
 
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why the log can't be used. All of these stop the member.
+/// An error reading or writing the WAL. All variants are fatal for the member.
 #[derive(Debug)]
 pub enum WalError {
-    /// Bytes inside the log are not what was written.
+    /// The WAL contains corrupted data.
     Corrupt { path: PathBuf, offset: u64, what: String },
-    /// The last record was cut short by a crash; only [`crate::Wal::open`] repairs that.
+    /// A crash left the last record partially written. Only [`crate::Wal::open`] repairs this.
     TornTail { path: PathBuf, offset: u64 },
     /// Two segments belong to different members or clusters.
     MetadataConflict { path: PathBuf, offset: u64 },
-    /// No record of the snapshot to start from.
+    /// The WAL has no record of the raft snapshot at which replay should start.
     SnapshotNotFound { dir: PathBuf, index: u64, term: u64 },
-    /// The record of the snapshot to start from has another term.
+    /// The WAL records the starting raft snapshot with a different term than expected.
     SnapshotMismatch { path: PathBuf, offset: u64, index: u64, term: u64, wanted: u64 },
-    /// Somebody else holds the file.
+    /// Another process holds the lock on the file.
     Locked { path: PathBuf },
-    /// Entries or segments are missing in between.
+    /// The sequence of entries or segments has a gap.
     Gap { path: PathBuf, offset: u64, what: String },
-    /// The directory holds no log, or none that reaches back to the start.
+    /// The directory contains no WAL, or no segment covers the start index.
     NotFound { dir: PathBuf, what: &'static str },
-    /// A directory for a new log holds something else.
+    /// The directory for a new WAL contains an unrelated file.
     Foreign { dir: PathBuf, name: String },
-    /// A record larger than the format's limit was to be written.
+    /// The record to append exceeds the maximum record size.
     TooLarge { bytes: u64, limit: u64 },
-    /// An earlier write or sync failed; what the disk holds is unknown.
+    /// An earlier write or sync failed, so the state on disk is unknown.
     Poisoned { path: PathBuf },
-    /// The disk refused.
+    /// A file system operation failed.
     Io { path: PathBuf, op: &'static str, source: io::Error },
 }
 
 impl WalError {
-    /// Whether the disk is full, or the user's share of it.
+    /// Returns whether the error was caused by a full disk or an exceeded disk quota.
     pub fn is_for_want_of_room(&self) -> bool {
         matches!(self, WalError::Io { source, .. } if disk::is_full(source))
     }
@@ -44,7 +44,7 @@ impl WalError {
     }
 }
 
-/// For `map_err`: names the file and the operation.
+/// Returns a `map_err` closure that adds the path and the operation to an I/O error.
 pub(crate) fn io_at<'a>(path: &'a Path, op: &'static str) -> impl FnOnce(io::Error) -> WalError + 'a {
     move |source| WalError::Io { path: path.to_path_buf(), op, source }
 }
@@ -54,31 +54,27 @@ impl fmt::Display for WalError {
         match self {
             WalError::Corrupt { path, offset, what } => write!(
                 f,
-                "wal: {} is damaged at offset {offset}: {what}. Remove this member and add it anew, or restore a \
-                 backup of the data directory",
+                "wal: {} is corrupted at offset {offset}: {what}. Remove this member and add it again, or restore a backup of the data directory",
                 path.display()
             ),
             WalError::TornTail { path, offset } => write!(
                 f,
-                "wal: the last record of {} (offset {offset}) was cut short by a crash. Starting the member repairs it",
+                "wal: the last record of {} (offset {offset}) is incomplete after a crash. Start the member to repair it",
                 path.display()
             ),
             WalError::MetadataConflict { path, offset } => write!(
                 f,
-                "wal: conflicting metadata found in {} at offset {offset}: segments of different members are mixed. \
-                 Remove the foreign files",
+                "wal: conflicting metadata found in {} at offset {offset}: the directory contains segments from different members. Remove those that belong to other members",
                 path.display()
             ),
             WalError::SnapshotNotFound { dir, index, term } => write!(
                 f,
-                "wal: snapshot not found: {} holds no record of the snapshot at index {index}, term {term}. Restore \
-                 the log that belongs to this data directory",
+                "wal: snapshot not found: {} has no record of the snapshot at index {index}, term {term}. Restore the WAL that belongs to this data directory",
                 dir.display()
             ),
             WalError::SnapshotMismatch { path, offset, index, term, wanted } => write!(
                 f,
-                "wal: snapshot mismatch: {} at offset {offset} records the snapshot at index {index} with term {term}, \
-                 not {wanted}. Restore the log that belongs to this data directory",
+                "wal: snapshot mismatch: {} at offset {offset} records the snapshot at index {index} with term {term}, not {wanted}. Restore the WAL that belongs to this data directory",
                 path.display()
             ),
             WalError::Locked { path } => write!(
@@ -88,14 +84,13 @@ impl fmt::Display for WalError {
             ),
             WalError::Gap { path, offset, what } => write!(
                 f,
-                "wal: {} at offset {offset}: {what}. Restore the missing segments, or remove this member and add it anew",
+                "wal: {} at offset {offset}: {what}. Restore the missing segments, or remove this member and add it again",
                 path.display()
             ),
             WalError::NotFound { dir, what } => write!(f, "wal: file not found: {}: {what}", dir.display()),
             WalError::Foreign { dir, name } => write!(
                 f,
-                "wal: {} holds no log but {name:?}: a new log needs a directory of its own. Give an empty one or one \
-                 that does not exist yet",
+                "wal: cannot create a WAL in {}: the directory contains {name:?}. Use a directory that is empty or does not exist yet",
                 dir.display()
             ),
             WalError::TooLarge { bytes, limit } => {

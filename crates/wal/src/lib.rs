@@ -1,17 +1,19 @@
-//! The log: etcd's WAL segments and `.snap` files, byte for byte.
+//! The write-ahead log (WAL) and raft snapshot (`.snap`) files, byte-compatible with Go etcd.
 //!
 //! ```text
 //! segment = frame*                         name: %016x-%016x.wal = <sequence>-<first raft index in it>
 //! frame   = length i64 LE | Record | 0..7 zero bytes      (8-aligned; low 56 bits: size of Record;
 //!                                                          top byte: 0x80 | padding, or 0)
-//! Record  = 1 type · 2 crc · 3 data        crc: CRC-32C over the data of all records of the log so far
+//! Record  = 1 type · 2 crc · 3 data        crc: CRC-32C over the data of all records of the WAL so far
 //! head    = crc, metadata, snapshot{0,0} in the first segment · crc, metadata, hard state in later ones
-//! end     = a zero length, or the end of the file at a frame's border
+//! end     = a zero length, or the end of the file at a frame boundary
 //! ```
 //!
-//! Invariants: what [`Wal::sync`] returned for is read back after any crash; nothing is read that was not appended.
-//! A tail counts only after [`Opening::settle`] has rewritten and synced it: an earlier, failed sync may have left clean
-//! pages in memory that the platter never got. After a failed write or sync every further call fails.
+//! Invariants:
+//!
+//! - Records appended before a successful [`Wal::sync`] survive any crash, and replay returns only records that were appended.
+//! - The tail of a reopened WAL is durable only after `Recovery::finish` has rewritten and synced it, because an earlier failed sync may have left clean pages in the page cache that never reached the disk.
+//! - After a failed write or sync, every further call fails.
 
 mod error;
 mod look;
@@ -31,12 +33,12 @@ use api::raft::{ConfState, Malformed};
 use bytes::Bytes;
 use prost::Message as _;
 
-/// Where a snapshot stands, as the log records it.
+/// A WAL record that marks the position of a raft snapshot in the raft log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WalSnapshot {
     pub index: u64,
     pub term: u64,
-    /// `None` only at index 0 and in logs older than 3.5.
+    /// Cluster configuration at the snapshot. `None` only at index 0 and in WALs written before etcd 3.5.
     pub conf_state: Option<ConfState>,
 }
 
@@ -52,12 +54,12 @@ impl WalSnapshot {
     }
 }
 
-/// How a log is written.
+/// Options for writing a WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalOptions {
-    /// A segment is preallocated to this size, and ended by the first sync at or past it. Bytes.
+    /// Preallocated size of a segment, in bytes. The first sync at or beyond this offset starts a new segment.
     pub segment_bytes: u64,
-    /// Appended bytes held in memory before they are written without waiting for a sync.
+    /// Size of the append buffer, in bytes. A full buffer is written to the file without waiting for a sync.
     pub buffer_bytes: usize,
 }
 

@@ -1,5 +1,4 @@
-//! All records of a log as they lie there, for people who look at a damaged one: nothing is repaired, and a wrong checksum is
-//! told and read over.
+//! Raw iteration over WAL records, for diagnostic tools. Nothing is repaired. A checksum mismatch is reported and does not stop the iteration.
 
 use crate::error::io_at;
 use crate::record::{FRAME_HEAD, RECORD_BYTES_MAX, frame_head, has_zero_sector};
@@ -11,46 +10,46 @@ use disk::{File, OpenOptions, SharedDisk};
 use prost::Message as _;
 use std::path::Path;
 
-/// What a record holds.
+/// Decoded payload of a WAL record.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Content {
     Metadata(Bytes),
     Entry(Entry),
     State(HardState),
-    /// Where the chain of checksums goes on.
+    /// The running CRC, carried over from the previous segment.
     Crc(u32),
     Snapshot(WalSnapshot),
-    /// A kind that no version of etcd writes.
+    /// A record type that no version of etcd writes.
     Unknown(i64),
 }
 
-/// A record.
+/// A WAL record with its location and checksum status.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// Of the segment's file.
+    /// File name of the segment that contains the record.
     pub file: String,
-    /// Where the record begins in it, bytes.
+    /// Byte offset of the record in its segment.
     pub offset: u64,
     pub content: Content,
-    /// Whether its checksum continues the chain.
+    /// Whether the record's checksum matches the running CRC.
     pub is_sound: bool,
 }
 
-/// How the log ended.
+/// The reason why iteration over the WAL stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// With its last record.
+    /// The WAL ends after a complete record.
     Whole,
-    /// Amid one.
+    /// The WAL ends in the middle of a record. Contains the error message.
     Cut(String),
-    /// At one that can't be read.
+    /// A record could not be decoded. Contains the error message.
     Unreadable(String),
 }
 
-/// Calls with each record of the directory's `.wal` files, in the order of their names.
+/// Calls `visit` for each record of the `.wal` files in `dir`, in file name order.
 ///
 /// # Errors
-/// The disk's.
+/// Fails only on I/O errors.
 pub fn look(disk: &SharedDisk, dir: &Path, visit: &mut dyn FnMut(Seen)) -> Result<Ending, WalError> {
     let mut names = disk.read_dir(dir).map_err(io_at(dir, "list"))?;
     names.retain(|name| name.ends_with(".wal"));
@@ -59,7 +58,7 @@ pub fn look(disk: &SharedDisk, dir: &Path, visit: &mut dyn FnMut(Seen)) -> Resul
     for (n, name) in names.iter().enumerate() {
         let path = dir.join(name);
         let file = disk.open(&path, OpenOptions::read()).map_err(io_at(&path, "open"))?;
-        let len = file.len().map_err(io_at(&path, "measure"))?;
+        let len = file.len().map_err(io_at(&path, "stat"))?;
         let mut segment = Segment { file: &*file, name, len, offset: 0, is_last: n + 1 == names.len() };
         loop {
             match segment.next(&mut crc).map_err(io_at(&path, "read"))? {
@@ -110,7 +109,7 @@ impl Segment<'_> {
             let what = "unexpected EOF: [wal] max entry size limit exceeded: a record of";
             return Ok(Step::Stop(Ending::Cut(format!("{what} {size} bytes {}", self.place()))));
         }
-        // At most 512 MiB: fits.
+        // The size is at most 512 MiB, so it fits in `usize`.
         let mut payload = vec![0; (size + padding) as usize];
         self.file.read_exact_at(&mut payload, self.offset + FRAME_HEAD)?;
         Ok(self.record(&payload, size as usize, crc))
@@ -130,7 +129,7 @@ impl Segment<'_> {
         if !is_sound && torn {
             return cut(self.place());
         }
-        // As Go, which goes on with what it has read and not with what the record says.
+        // Like Go etcd, continue with the computed CRC after a mismatch, not with the stored one.
         *crc = if kind == 4 { stored } else { crc32c::crc32c_append(*crc, &data) };
         let (file, offset) = (self.name.to_owned(), self.offset);
         match content(kind, stored, data) {

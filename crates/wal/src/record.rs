@@ -1,4 +1,4 @@
-//! Frames and records: encoding into one buffer, decoding from a segment.
+//! Encoding and decoding of WAL frames and records.
 
 use crate::WalError;
 use crate::error::io_at;
@@ -10,8 +10,7 @@ use prost::Message as _;
 use prost::encoding::encode_varint;
 use std::path::{Path, PathBuf};
 
-/// Largest record that is read or written. etcd's requests are far smaller; a damaged length must not make us
-/// allocate what it says.
+/// Maximum size of a WAL record, in bytes. Real requests are far smaller. The limit keeps a corrupted length field from causing a huge allocation.
 pub(crate) const RECORD_BYTES_MAX: u64 = 512 << 20;
 const SECTOR: u64 = 512;
 pub(crate) const FRAME_HEAD: u64 = 8;
@@ -39,7 +38,7 @@ impl Kind {
     }
 }
 
-/// Appends frames to a buffer and runs the CRC chain.
+/// Appends WAL frames to a buffer and maintains the running CRC.
 #[derive(Debug, Default)]
 pub(crate) struct Encoder {
     pub(crate) buffer: Vec<u8>,
@@ -48,12 +47,12 @@ pub(crate) struct Encoder {
 }
 
 impl Encoder {
-    /// Continues a chain.
+    /// Creates an encoder whose running CRC starts at `crc`.
     pub(crate) fn new(crc: u32) -> Encoder {
         Encoder { crc, ..Encoder::default() }
     }
 
-    /// The record that opens each segment.
+    /// Appends the CRC record that starts each segment.
     pub(crate) fn crc_record(&mut self) {
         self.frame(Kind::Crc, None);
     }
@@ -63,7 +62,7 @@ impl Encoder {
         self.frame(kind, Some((data, &[])));
     }
 
-    /// As `record(Kind::Entry, &entry.encode())`, but copies the payload once.
+    /// Appends a raft entry. Equivalent to `record(Kind::Entry, &entry.encode())`, but copies the payload only once.
     pub(crate) fn entry(&mut self, entry: &Entry) -> Result<(), WalError> {
         if entry.data.len() as u64 > RECORD_BYTES_MAX - 128 {
             return Err(WalError::TooLarge { bytes: entry.data.len() as u64, limit: RECORD_BYTES_MAX - 128 });
@@ -112,12 +111,12 @@ fn padding(size: u64) -> u64 {
     (8 - size % 8) % 8
 }
 
-/// What stands at the reader's place.
+/// Result of reading the next frame of a segment.
 pub(crate) enum Step {
     Record(Kind, Bytes),
     /// No further record in this segment.
     End,
-    /// The last record of the last segment was written in part.
+    /// The last record of the last segment was only partially written.
     Torn,
 }
 
@@ -133,18 +132,18 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// `last_segment`: a torn record is possible.
+    /// Creates a reader at the start of a segment. A torn record is tolerated only if `last_segment` is set.
     pub(crate) fn new(path: &Path, file: &'a dyn File, last_segment: bool) -> Result<Reader<'a>, WalError> {
-        let len = file.len().map_err(io_at(path, "measure"))?;
+        let len = file.len().map_err(io_at(path, "stat"))?;
         Ok(Reader { path: path.to_path_buf(), file, len, offset: 0, last_segment, chunk: Vec::new(), chunk_at: 0 })
     }
 
-    /// End of the last valid record.
+    /// Returns the offset just past the last valid record.
     pub(crate) fn offset(&self) -> u64 {
         self.offset
     }
 
-    /// Reads the next record and advances the chain's `crc`.
+    /// Reads the next record and updates the running `crc`.
     pub(crate) fn next(&mut self, crc: &mut u32) -> Result<Step, WalError> {
         let at = self.offset;
         let left = self.len - at;
@@ -152,7 +151,7 @@ impl<'a> Reader<'a> {
             return Ok(Step::End);
         }
         if left < FRAME_HEAD {
-            return self.short("the segment ends inside a length");
+            return self.short("the segment ends inside a length field");
         }
         let mut word = [0; 8];
         word.copy_from_slice(self.bytes(at, 8)?);
@@ -162,15 +161,15 @@ impl<'a> Reader<'a> {
         }
         let (size, padding, formed) = frame_head(word);
         if size > RECORD_BYTES_MAX {
-            return Err(self.damage(format!("a record of {size} bytes is past the limit of {RECORD_BYTES_MAX}")));
+            return Err(self.damage(format!("record size of {size} bytes exceeds the limit of {RECORD_BYTES_MAX}")));
         }
         if !formed {
-            return Err(self.damage(format!("the length {word:#018x} is malformed")));
+            return Err(self.damage(format!("the length field {word:#018x} is malformed")));
         }
         if size + padding > left - FRAME_HEAD {
-            return self.short("the record's length is past the end of the file");
+            return self.short("the record extends past the end of the file");
         }
-        // At most 512 MiB: fits.
+        // The size is at most 512 MiB, so it fits in `usize`.
         let torn_possible = self.last_segment;
         let payload = self.bytes(at + FRAME_HEAD, (size + padding) as usize)?;
         match parse(&payload[..size as usize], crc) {
@@ -191,7 +190,7 @@ impl<'a> Reader<'a> {
         WalError::corrupt(&self.path, self.offset, what)
     }
 
-    /// The caller has checked that the file is long enough.
+    /// Returns `n` bytes at offset `at`, refilling the buffer if needed. The caller must check that the file is long enough.
     fn bytes(&mut self, at: u64, n: usize) -> Result<&[u8], WalError> {
         let inside = at >= self.chunk_at && at + n as u64 <= self.chunk_at + self.chunk.len() as u64;
         if !inside {
@@ -206,14 +205,14 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Size and padding of a frame, and whether its first word is one that is ever written.
+/// Decodes a frame's length field into the record size, the padding, and whether the field is well formed.
 pub(crate) fn frame_head(word: u64) -> (u64, u64, bool) {
     let (size, top) = (word & !(0xff << 56), word >> 56);
     let padding = padding(size);
     (size, padding, top == if padding == 0 { 0 } else { 0x80 | padding })
 }
 
-/// A record whose predecessors are unknown.
+/// A record whose checksum has not been verified, because the running CRC before it is unknown.
 pub(crate) struct Loose {
     pub(crate) kind: Kind,
     pub(crate) data: Bytes,
@@ -221,7 +220,7 @@ pub(crate) struct Loose {
 }
 
 impl Loose {
-    /// The record at the beginning of `bytes`, and the size of its frame.
+    /// Parses the record at the start of `bytes` and returns it with the size of its frame.
     pub(crate) fn parse(bytes: &[u8]) -> Option<(Loose, usize)> {
         let (word, rest) = bytes.split_first_chunk::<8>()?;
         let (size, padding, formed) = frame_head(u64::from_le_bytes(*word));
@@ -238,15 +237,15 @@ impl Loose {
     }
 }
 
-/// Decodes a record and checks it against the chain.
+/// Decodes a record and verifies it against the running CRC.
 fn parse(bytes: &[u8], crc: &mut u32) -> Result<(Kind, Bytes), String> {
-    let record = walpb::Record::decode(bytes).map_err(|e| format!("not a record: {e}"))?;
+    let record = walpb::Record::decode(bytes).map_err(|e| format!("cannot decode record: {e}"))?;
     let kind = Kind::from_number(record.r#type()).ok_or_else(|| format!("unknown record type {}", record.r#type()))?;
     let (stored, data) = (record.crc(), record.data.unwrap_or_default());
     if kind == Kind::Crc {
-        // A reader that starts in the middle knows no chain yet.
+        // The running CRC is still 0 if reading started at this segment, so there is nothing to compare.
         if *crc != 0 && *crc != stored || !data.is_empty() {
-            return Err(format!("crc mismatch: the chain is at {:08x}, the record says {stored:08x}", *crc));
+            return Err(format!("crc mismatch: running crc {:08x}, stored {stored:08x}", *crc));
         }
         *crc = stored;
         return Ok((kind, data));
@@ -259,7 +258,7 @@ fn parse(bytes: &[u8], crc: &mut u32) -> Result<(Kind, Bytes), String> {
     Ok((kind, data))
 }
 
-/// etcd's sign of a torn write: a sector (by file offset) of the payload that is all zero.
+/// Returns whether the payload, which starts at file offset `at`, is all zeros within any disk sector. Go etcd detects torn writes the same way.
 pub(crate) fn has_zero_sector(payload: &[u8], at: u64) -> bool {
     let first = ((SECTOR - at % SECTOR) as usize).min(payload.len());
     let (head, rest) = payload.split_at(first);

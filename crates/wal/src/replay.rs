@@ -1,4 +1,4 @@
-//! Reading the log back.
+//! WAL replay.
 
 use crate::error::io_at;
 use crate::record::{FRAME_HEAD, Kind, Loose, Reader, Step};
@@ -9,21 +9,21 @@ use bytes::Bytes;
 use disk::SharedDisk;
 use std::path::Path;
 
-/// So far behind a torn record its successors are looked for: more than a segment.
+/// Maximum number of bytes to search for valid records after a torn record. Larger than a segment.
 const BEHIND_BYTES_MAX: u64 = 256 << 20;
 
-/// What the log holds after the snapshot it was opened at.
+/// The state replayed from the WAL, starting at a raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Replay {
-    /// As given to [`crate::Wal::create`].
+    /// The metadata that was passed to [`crate::Wal::create`].
     pub metadata: Bytes,
-    /// The last one written.
+    /// The most recently written `HardState`.
     pub hard_state: HardState,
-    /// Contiguous, from the snapshot's index + 1.
+    /// Contiguous raft entries, starting at the snapshot's index + 1.
     pub entries: Vec<Entry>,
 }
 
-/// Where a record stands.
+/// Segment path and byte offset of a record.
 pub(crate) struct Place<'a> {
     pub(crate) path: &'a Path,
     pub(crate) offset: u64,
@@ -35,7 +35,7 @@ impl Place<'_> {
     }
 }
 
-/// Where the last segment's valid records end.
+/// Position and running CRC after the last valid record of the last segment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct End {
     pub(crate) offset: u64,
@@ -68,26 +68,25 @@ pub(crate) fn scan(
     Ok(end)
 }
 
-/// See [`crate::Opening::behind_torn`].
+/// Describes the torn record at the end of the WAL, if there is one. See `Recovery::torn_record`.
 pub(crate) fn behind_torn(segments: &[Segment], end: End) -> Result<Option<Behind>, WalError> {
     if !end.torn {
         return Ok(None);
     }
-    let tail = segments.last().expect("list_from answers at least one");
+    let tail = segments.last().expect("list_from returns at least one segment");
     let commit = commit_behind(tail, end.offset)?;
     Ok(Some(Behind { path: tail.path.clone(), offset: end.offset, commit }))
 }
 
-/// The highest commit index in the hard states behind `offset`, where a record can't be read. The chain of checksums is
-/// broken there, so only records count that continue one another's.
+/// Returns the highest commit index in the `HardState` records after the unreadable record at `offset`. The running CRC is unknown past that point, so a record counts only if its CRC follows from that of the preceding record.
 fn commit_behind(tail: &Segment, offset: u64) -> Result<u64, WalError> {
-    let len = tail.file.len().map_err(io_at(&tail.path, "measure"))?;
+    let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
     let mut bytes = vec![0; (len - offset).min(BEHIND_BYTES_MAX) as usize];
     tail.file.read_exact_at(&mut bytes, offset).map_err(io_at(&tail.path, "read"))?;
     let (mut commit, mut at) = (0, FRAME_HEAD as usize);
     while let Some(rest) = bytes.get(at..).filter(|rest| !rest.is_empty()) {
         let (chained, end) = chain_at(rest);
-        // Nothing vouches for the data of the first.
+        // Skip the first record, because its checksum cannot be verified without its predecessor.
         let states = chained.iter().skip(1).filter(|loose| loose.kind == Kind::State);
         let commits = states.filter_map(|loose| HardState::decode(loose.data.clone()).ok()).map(|state| state.commit);
         commit = commits.fold(commit, u64::max);
@@ -97,7 +96,7 @@ fn commit_behind(tail: &Segment, offset: u64) -> Result<u64, WalError> {
     Ok(commit)
 }
 
-/// Records that begin here and continue one another's checksum, if there are two at least, and where they end.
+/// Returns the run of records with consistent CRCs at the start of `bytes`, and its length in bytes. A run of fewer than two records is returned as empty.
 fn chain_at(bytes: &[u8]) -> (Vec<Loose>, usize) {
     let (mut chain, mut end) = (Vec::<Loose>::new(), 0);
     while let Some((loose, size)) = Loose::parse(&bytes[end..]) {
@@ -110,16 +109,16 @@ fn chain_at(bytes: &[u8]) -> (Vec<Loose>, usize) {
     if chain.len() < 2 { (Vec::new(), 0) } else { (chain, end) }
 }
 
-/// Collects a [`Replay`].
+/// Builds a [`Replay`] from WAL records.
 pub(crate) struct Collector<'a> {
     start: &'a WalSnapshot,
     metadata: Option<Bytes>,
     hard_state: HardState,
     entries: Vec<Entry>,
-    /// Index of the last entry, if it is none of the log that the snapshot ends.
+    /// Index of the last entry read, if that entry belongs to a divergent raft log that the snapshot replaced.
     replaced: Option<u64>,
     matched: bool,
-    /// Index of the last entry or snapshot record: names the next segment.
+    /// Index of the last entry or snapshot record. Determines the name of the next segment.
     pub(crate) last_index: u64,
 }
 
@@ -158,12 +157,9 @@ impl<'a> Collector<'a> {
         Ok(())
     }
 
-    /// A later record of an index overrides it and all that follow.
+    /// Adds an entry, overwriting any earlier entries at the same or a higher index.
     ///
-    /// Where that later record is not behind the snapshot, or there is none since a leader's database took the whole log's place,
-    /// what was overridden has to be told by terms: in a log they never fall, so an older one than the snapshot's was replaced,
-    /// and so was what had been appended behind that. With etcd's `ReadAll` such entries come back. Their member then votes as if
-    /// it had no more than they say, for candidates that lack what was committed.
+    /// If the overwriting entry is at or before the snapshot index, or a database snapshot from the leader replaced the whole raft log, stale entries must be detected by term. Terms never decrease in a raft log, so an entry after the snapshot with an older term is stale, as are the entries appended to it. Go etcd's `ReadAll` resurrects such entries. The member then understates its last term and can vote for a candidate that lacks committed entries.
     fn entry(&mut self, place: &Place<'_>, entry: Entry) -> Result<(), WalError> {
         self.last_index = entry.index;
         let (start, index) = (self.start, entry.index);
@@ -177,7 +173,7 @@ impl<'a> Collector<'a> {
         };
         if self.replaced.is_none() && position > self.entries.len() as u64 {
             let expected = start.index + self.entries.len() as u64 + 1;
-            let what = format!("entry {index} follows, but entry {expected} is missing");
+            let what = format!("found entry {index}, but entry {expected} is missing");
             return Err(WalError::Gap { path: place.path.to_path_buf(), offset: place.offset, what });
         }
         self.entries.truncate(usize::try_from(position).unwrap_or(usize::MAX));
@@ -197,7 +193,7 @@ impl<'a> Collector<'a> {
             return Err(WalError::SnapshotMismatch { path, offset, index: s.index, term: s.term, wanted });
         }
         self.matched = true;
-        // Behind replaced entries it came with a leader's database: what follows goes on from there.
+        // A snapshot record after stale entries came from the leader. Later entries follow the snapshot and are valid.
         self.replaced = None;
         Ok(())
     }
@@ -207,23 +203,22 @@ impl<'a> Collector<'a> {
             let (index, term) = (self.start.index, self.start.term);
             return Err(WalError::SnapshotNotFound { dir: dir.to_path_buf(), index, term });
         }
-        let what = "the log has no metadata record";
+        let what = "the WAL has no metadata record";
         let metadata = self.metadata.ok_or(WalError::NotFound { dir: dir.to_path_buf(), what })?;
         Ok(Replay { metadata, hard_state: self.hard_state, entries: self.entries })
     }
 }
 
-/// All versions of etcd write all three fields, so other bytes are no hard state: a record's type is not covered
-/// by its checksum.
+/// Decodes a `HardState` and requires that it re-encodes to the same bytes, since all etcd versions write all three fields. This detects a corrupted record type, which the checksum does not cover.
 fn decode_state(place: &Place<'_>, data: Bytes) -> Result<HardState, WalError> {
     let state = HardState::decode(data.clone()).map_err(|e| place.corrupt(&e))?;
     if state.encode() != data {
-        return Err(WalError::corrupt(place.path, place.offset, "not a hard state"));
+        return Err(WalError::corrupt(place.path, place.offset, "invalid HardState record"));
     }
     Ok(state)
 }
 
-/// The log, and what it was read from, up to where.
+/// Replays the WAL without locking it. Also returns the segments read and the end of their valid records.
 pub(crate) fn read_only(
     disk: &SharedDisk,
     dir: &Path,
@@ -237,11 +232,10 @@ pub(crate) fn read_only(
     Ok((collector.finish(dir)?, segments, end))
 }
 
-/// Metadata, the last hard state, and the entries from an index on, but those from `end` on, of a log that is only looked at:
-/// no snapshot need be recorded where it begins, and nothing is repaired.
+/// Reads the metadata, the last `HardState` and the entries in `first..end` without modifying or repairing the WAL. No snapshot record is required at the start index.
 ///
 /// # Errors
-/// No segment reaches back so far, entries are missing in between, or damage.
+/// Fails if no segment covers `first`, if entries are missing, or if the WAL is corrupted.
 pub fn read_between(disk: &SharedDisk, dir: &Path, first: u64, end: Option<u64>) -> Result<Replay, WalError> {
     let before = WalSnapshot { index: first.saturating_sub(1), ..WalSnapshot::default() };
     let names = segment::list_from(disk.as_ref(), dir, before.index)?;
@@ -259,16 +253,15 @@ pub fn read_between(disk: &SharedDisk, dir: &Path, first: u64, end: Option<u64>)
     collector.finish(dir)
 }
 
-/// Whether the directory holds a log.
+/// Returns whether the directory contains a WAL segment.
 pub fn exists(disk: &SharedDisk, dir: &Path) -> Result<bool, WalError> {
-    if !disk.exists(dir).map_err(io_at(dir, "look for"))? {
+    if !disk.exists(dir).map_err(io_at(dir, "stat"))? {
         return Ok(false);
     }
     Ok(!segment::list(disk.as_ref(), dir)?.is_empty())
 }
 
-/// The snapshots a member may start from, oldest first: those recorded with an index that the last HardState
-/// commits, and that the log goes on from. Takes no lock; a torn tail ends the log.
+/// Returns the raft snapshots that a member can restart from, oldest first. A snapshot qualifies if the last `HardState` commits its index and all entries written after it have a higher index. Takes no lock, and treats a torn record as the end of the WAL.
 pub fn valid_snapshots(disk: &SharedDisk, dir: &Path) -> Result<Vec<WalSnapshot>, WalError> {
     let names = segment::list(disk.as_ref(), dir)?;
     segment::check_sequence(dir, &names)?;
@@ -278,8 +271,7 @@ pub fn valid_snapshots(disk: &SharedDisk, dir: &Path) -> Result<Vec<WalSnapshot>
         match kind {
             Kind::Snapshot => snapshots.push(WalSnapshot::decode(data).map_err(|e| place.corrupt(&e))?),
             Kind::State => commit = decode_state(&place, data)?.commit,
-            // A crash came between a leader's snapshot and the state that commits it, and its entries came one by one then:
-            // the record stands where the log has not got yet.
+            // If the member crashed between recording a leader's snapshot and the `HardState` that commits it, it may later have received the same entries by replication. That snapshot was never installed, so ignore it.
             Kind::Entry => {
                 let index = Entry::decode(data).map_err(|e| place.corrupt(&e))?.index;
                 snapshots.retain(|s: &WalSnapshot| s.index < index);

@@ -1,4 +1,4 @@
-//! Segment names, and the choice of the segments that a reader needs.
+//! Naming, listing and opening of WAL segments.
 
 use crate::WalError;
 use crate::error::io_at;
@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 /// Permission bits of segments.
 pub(crate) const FILE_MODE: u32 = 0o600;
 
-/// A segment's name, parsed.
+/// A parsed segment file name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Name {
     pub(crate) seq: u64,
@@ -27,20 +27,20 @@ impl Name {
     }
 }
 
-/// Sixteen hexadecimal digits.
+/// Parses exactly 16 hexadecimal digits.
 pub(crate) fn hex16(text: &str) -> Option<u64> {
     let digits = text.len() == 16 && text.bytes().all(|b| b.is_ascii_hexdigit());
     digits.then(|| u64::from_str_radix(text, 16).ok())?
 }
 
-/// An open segment. Its lock, if taken, ends with the handle.
+/// An open WAL segment. Dropping it releases its lock, if any.
 pub(crate) struct Segment {
     pub(crate) name: Name,
     pub(crate) path: PathBuf,
     pub(crate) file: Box<dyn File>,
 }
 
-/// All segments in the directory, oldest first. Other names are none of ours.
+/// Lists the segments in the directory, oldest first. Other files are ignored.
 pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<Name>, WalError> {
     let names = disk.read_dir(dir).map_err(io_at(dir, "list"))?;
     let mut names: Vec<Name> = names.iter().filter_map(|n| Name::parse(n)).collect();
@@ -48,13 +48,13 @@ pub(crate) fn list(disk: &dyn Disk, dir: &Path) -> Result<Vec<Name>, WalError> {
     Ok(names)
 }
 
-/// The segments from the last one that starts at or before `index`; their sequence has no hole.
+/// Lists the segments from the last one that starts at or before `index`. Fails if their sequence numbers have a gap.
 pub(crate) fn list_from(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Vec<Name>, WalError> {
     let mut names = list(disk, dir)?;
     if names.is_empty() {
-        return Err(WalError::NotFound { dir: dir.to_path_buf(), what: "no log segment in the directory" });
+        return Err(WalError::NotFound { dir: dir.to_path_buf(), what: "no WAL segment in the directory" });
     }
-    let what = "no segment reaches back to the index to start from";
+    let what = "no segment covers the start index";
     let first = names.iter().rposition(|n| n.index <= index);
     let first = first.ok_or(WalError::NotFound { dir: dir.to_path_buf(), what })?;
     names.drain(..first);
@@ -62,7 +62,7 @@ pub(crate) fn list_from(disk: &dyn Disk, dir: &Path, index: u64) -> Result<Vec<N
     Ok(names)
 }
 
-/// Refuses a hole in the sequence.
+/// Checks that the segments have consecutive sequence numbers.
 pub(crate) fn check_sequence(dir: &Path, names: &[Name]) -> Result<(), WalError> {
     for pair in names.windows(2) {
         if pair[0].seq.checked_add(1) != Some(pair[1].seq) {

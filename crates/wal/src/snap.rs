@@ -1,6 +1,6 @@
 //! `.snap` files: raft snapshots on disk, `<term>-<index>.snap`, each a `snappb.Snapshot{crc, data}`.
 //!
-//! A file appears under its name complete and durable, or not at all.
+//! Files are created atomically: a file is complete and synced before it gets its final name.
 
 use crate::error::io_at;
 use crate::segment::hex16;
@@ -12,12 +12,12 @@ use disk::{OpenOptions, SharedDisk};
 use prost::Message as _;
 use std::path::{Path, PathBuf};
 
-/// Largest `.snap` file that is read: it holds the membership, a few KB.
+/// Maximum size of a `.snap` file to read, in bytes. A real one contains only the membership and is a few KB.
 const SNAP_BYTES_MAX: u64 = 512 << 20;
-/// Go creates them with 0666 less the umask.
+/// Permission bits of `.snap` files before the umask, as in Go etcd.
 const FILE_MODE: u32 = 0o666;
 
-/// The `.snap` files of one member.
+/// Saves, loads and purges the `.snap` files of a member.
 #[derive(Clone, Debug)]
 pub struct Snapshotter {
     disk: SharedDisk,
@@ -25,12 +25,12 @@ pub struct Snapshotter {
 }
 
 impl Snapshotter {
-    /// `dir`: `member/snap`.
+    /// Creates a snapshotter for `dir`, the `member/snap` directory.
     pub fn new(disk: SharedDisk, dir: &Path) -> Snapshotter {
         Snapshotter { disk, dir: dir.to_path_buf() }
     }
 
-    /// Stores a snapshot, durably. An empty one is none.
+    /// Durably saves a raft snapshot. Does nothing if the snapshot is empty.
     pub fn save(&self, snapshot: &Snapshot) -> Result<(), WalError> {
         if snapshot.is_empty() {
             return Ok(());
@@ -51,7 +51,7 @@ impl Snapshotter {
         if failpoint::mutant!("snapNameSyncSkipped") { Ok(()) } else { self.sync_dir() }
     }
 
-    /// Reads one file by its name.
+    /// Reads and verifies the `.snap` file with the given name.
     pub fn load(&self, name: &str) -> Result<Snapshot, WalError> {
         let path = self.dir.join(name);
         let bytes = self.disk.read(&path, SNAP_BYTES_MAX).map_err(io_at(&path, "read"))?;
@@ -68,7 +68,7 @@ impl Snapshotter {
         Snapshot::decode(data).map_err(|e| broken(e.to_string()))
     }
 
-    /// Names of the `.snap` files, newest first.
+    /// Returns the names of the `.snap` files, newest first.
     pub fn list(&self) -> Result<Vec<String>, WalError> {
         let mut names = self.names()?;
         names.retain(|n| is_snap(n));
@@ -76,7 +76,7 @@ impl Snapshotter {
         Ok(names)
     }
 
-    /// The newest readable snapshot that the log records. Unreadable ones are renamed `.broken`.
+    /// Returns the newest readable raft snapshot that the WAL records. Corrupted files get a `.broken` suffix.
     pub fn newest_available(&self, recorded: &[WalSnapshot]) -> Result<Option<Snapshot>, WalError> {
         for name in self.list()? {
             match self.load(&name) {
@@ -93,11 +93,9 @@ impl Snapshotter {
         Ok(None)
     }
 
-    /// Deletes the oldest `.snap` files beyond `max` (0: keeps all), and images of other members' databases up to `applied`, the
-    /// last entry that this member has applied: it will never want those.
+    /// Deletes the oldest `.snap` files in excess of `max` (0 keeps all). Also deletes received database snapshots at or below the `applied` index, which are obsolete.
     ///
-    /// `recorded` is the newest snapshot that the log records: Go's server begins there, however many newer files crashes have
-    /// left before their records.
+    /// `recorded` is the index of the newest raft snapshot in the WAL. Its file is always kept because Go etcd restarts from it, even if crashes left newer files that the WAL does not record.
     pub fn purge(&self, max: usize, applied: u64, recorded: u64) -> Result<(), WalError> {
         let names = self.names()?;
         let snaps: Vec<&String> = names.iter().filter(|n| is_snap(n)).collect();
@@ -108,8 +106,7 @@ impl Snapshotter {
         self.remove(&all, "purged")
     }
 
-    /// Deletes what an interrupted save, receive or defragmentation left, and other members' databases but that of `image`: raft
-    /// will ask for another.
+    /// Deletes temporary files left by an interrupted snapshot save, snapshot transfer or defrag. Also deletes all received database snapshots except the one at `keep_index`; raft triggers a new transfer if it needs one.
     pub fn clear_leftovers(&self, image: Option<u64>) -> Result<(), WalError> {
         let names = self.names()?;
         let is_leftover = |name: &&String| {
@@ -151,14 +148,14 @@ fn is_snap(name: &str) -> bool {
     snap_index(name).is_some()
 }
 
-/// The last entry of a snapshot, `<term>-<index>.snap`.
+/// Parses the raft index from a file name of the form `<term>-<index>.snap`.
 fn snap_index(name: &str) -> Option<u64> {
     let (term, index) = name.strip_suffix(".snap")?.split_once('-')?;
     hex16(term)?;
     hex16(index)
 }
 
-/// The entry up to which a leader's database was applied, `<index>.snap.db`.
+/// Parses the applied index from the file name of a received database snapshot, `<index>.snap.db`.
 fn image_index(name: &str) -> Option<u64> {
     hex16(name.strip_suffix(".snap.db")?)
 }

@@ -1,4 +1,4 @@
-//! The log, open for appending.
+//! Appending to the WAL, and recovering it at startup.
 //!
 //! ```text
 //! segments  [released, unlocked] … [locked] … [tail: written ≤ offset | zeros]      N.tmp: the next one, prepared
@@ -17,29 +17,29 @@ use std::path::{Path, PathBuf};
 
 const DIR_MODE: u32 = 0o700;
 const COPY_CHUNK: usize = 1 << 20;
-/// Bytes of zeros that are written ahead at once: a millisecond of a slow disk. Of a short segment, as the simulator's are, a quarter.
+/// Number of bytes to zero ahead of the write offset at a time, about 1 ms of work on a slow disk. Capped at a quarter of a segment, which matters for the simulator's small segments.
 const ZEROS_AHEAD: u64 = 128 << 10;
-/// Larger writes get none: they would have the disk write everything twice, for few syncs.
+/// Maximum size of a write that triggers zeroing ahead, in bytes. For larger writes, zeroing would double the data written and speed up only a few syncs.
 const SMALL_WRITE: u64 = 8 << 10;
-/// What a record takes beside the data of its entry, bytes, at most.
+/// Maximum size of a WAL record excluding the entry's payload, in bytes.
 pub const RECORD_BYTES: usize = 64;
 
-/// The log of one member. Dropping it leaves what is buffered unwritten, as a crash would.
+/// A member's WAL, open for appending. Dropping it discards buffered records, as a crash would.
 pub struct Wal {
     disk: SharedDisk,
     dir: PathBuf,
     options: WalOptions,
     metadata: Bytes,
     hard_state: HardState,
-    /// Names the next segment: the last index appended, or recorded as a snapshot.
+    /// Index of the last appended entry or snapshot record. Determines the name of the next segment.
     last_index: u64,
     /// Locked segments; the last one is the tail.
     segments: Vec<Segment>,
-    /// End of what is written to the tail.
+    /// Write offset in the tail segment.
     offset: u64,
-    /// End of the zeros that were written ahead of it.
+    /// Offset up to which the tail segment has been zeroed in advance.
     zeroed: u64,
-    /// End of what the tail began with.
+    /// Offset just past the header records of the tail segment.
     head: u64,
     encoder: Encoder,
     unsynced: bool,
@@ -54,11 +54,11 @@ struct Prepared {
 }
 
 impl Wal {
-    /// Makes a new log in `dir`, which must not hold one. Appears at once or not at all.
+    /// Atomically creates a new WAL in `dir`, which must not already contain one.
     pub fn create(disk: SharedDisk, dir: &Path, metadata: Bytes, options: WalOptions) -> Result<Wal, WalError> {
         if crate::exists(&disk, dir)? {
             let source = std::io::ErrorKind::AlreadyExists.into();
-            return Err(WalError::Io { path: dir.to_path_buf(), op: "create a log in", source });
+            return Err(WalError::Io { path: dir.to_path_buf(), op: "create a WAL in", source });
         }
         let mut encoder = Encoder::new(0);
         encoder.crc_record();
@@ -87,10 +87,10 @@ impl Wal {
         })
     }
 
-    /// [`Opening::open`] and [`Opening::settle`] in one.
+    /// Opens and replays the WAL and repairs a torn tail. Combines `Recovery::open` and `Recovery::finish`.
     ///
     /// # Errors
-    /// The log is locked, damaged, does not reach back to the snapshot, or the disk failed.
+    /// Fails if the WAL is locked, is corrupted or does not contain the snapshot `at`, and on I/O errors.
     pub fn open(
         disk: SharedDisk,
         dir: &Path,
@@ -101,15 +101,15 @@ impl Wal {
         Ok((opening.settle(options)?, replay))
     }
 
-    /// Reads the log without locks and without changing anything; a torn tail ends it.
+    /// Replays the WAL without locking or modifying it. A torn record is treated as the end of the WAL.
     pub fn read_only(disk: &SharedDisk, dir: &Path, at: &WalSnapshot) -> Result<Replay, WalError> {
         Ok(read_only(disk, dir, at)?.0)
     }
 
-    /// [`Wal::read_only`], and what stands behind the torn record, if one ended it: see [`Opening::behind_torn`].
+    /// Like [`Wal::read_only`], but also describes the torn record that ended the replay, if any. See `Recovery::torn_record`.
     ///
     /// # Errors
-    /// The log is damaged, does not reach back to the snapshot, or the disk failed.
+    /// Fails if the WAL is corrupted or does not contain the snapshot `at`, and on I/O errors.
     pub fn inspect(disk: &SharedDisk, dir: &Path, at: &WalSnapshot) -> Result<(Replay, Option<Behind>), WalError> {
         let (replay, segments, end) = read_only(disk, dir, at)?;
         Ok((replay, behind_torn(&segments, end)?))
@@ -132,7 +132,7 @@ impl Wal {
         self.flush_if_large()
     }
 
-    /// Writes what is buffered, without making it durable.
+    /// Writes buffered records to the file without syncing it.
     pub fn flush(&mut self) -> Result<(), WalError> {
         self.alive()?;
         if self.encoder.buffer.is_empty() {
@@ -167,10 +167,10 @@ impl Wal {
         Ok(())
     }
 
-    /// Records a snapshot, durably. Its `.snap` file must be durable, and the commit index must have reached it.
+    /// Durably records a raft snapshot. Its `.snap` file must already be durable, and its index must be committed.
     pub fn save_snapshot(&mut self, snapshot: &WalSnapshot) -> Result<(), WalError> {
         self.alive()?;
-        assert!(snapshot.index == 0 || snapshot.conf_state.is_some(), "a snapshot record names its members");
+        assert!(snapshot.index == 0 || snapshot.conf_state.is_some(), "a WAL snapshot record must have a ConfState");
         let record = snapshot.encode();
         self.make_way(record.len())?;
         self.encoder.record(Kind::Snapshot, &record);
@@ -178,25 +178,23 @@ impl Wal {
         if failpoint::mutant!("snapshotRecordSyncSkipped") { self.flush() } else { self.sync() }
     }
 
-    /// Bytes that the present segment still takes before the next one is needed, and of how many; `None` when the next
-    /// one is ready.
+    /// Returns the remaining and total size of the tail segment in bytes, or `None` if the next segment is already preallocated.
     pub fn room(&self) -> Option<(u64, u64)> {
         let bytes = self.options.segment_bytes;
         self.next.is_none().then(|| (bytes.saturating_sub(self.offset), bytes))
     }
 
-    /// Of a whole segment.
+    /// Returns the preallocated size of a segment, in bytes.
     pub fn segment_bytes(&self) -> u64 {
         self.options.segment_bytes
     }
 
-    /// Bytes that are free beside the log. What can't be measured is tried.
+    /// Returns the free space on the WAL's file system in bytes, or `u64::MAX` if it is unknown, so that writes are still attempted.
     pub fn available(&self) -> u64 {
         self.disk.available(&self.dir).unwrap_or(u64::MAX)
     }
 
-    /// Bytes that the log takes, in one batch too, while so many are free beside it. A segment may end half empty, where the next
-    /// entry is as large as its other half.
+    /// Returns how many bytes can be appended, even in a single batch, given `available` bytes of free disk space. The estimate allows for segments that are left half empty because a large entry does not fit.
     pub fn takes(&self, available: u64) -> u64 {
         let segment = self.options.segment_bytes;
         let left = segment.saturating_sub(self.offset);
@@ -206,7 +204,7 @@ impl Wal {
         }
     }
 
-    /// Makes the next segment ready, so that no append waits for its allocation. A failure leaves the log usable.
+    /// Preallocates the next segment, so that appends do not wait for the allocation. The WAL remains usable on failure.
     pub fn prepare_next(&mut self) -> Result<(), WalError> {
         self.alive()?;
         if self.next.is_some() {
@@ -219,7 +217,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Unlocks the segments that a reader at snapshot `index` does not need.
+    /// Unlocks the segments that are not needed to replay from the raft snapshot at `index`.
     pub fn release_to(&mut self, index: u64) -> Result<(), WalError> {
         self.alive()?;
         let first_after = self.segments.iter().position(|s| s.name.index >= index).unwrap_or(self.segments.len());
@@ -227,7 +225,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Deletes the oldest unlocked segments beyond `max` (0: keeps all).
+    /// Deletes the oldest unlocked segments until at most `max` remain. A `max` of 0 keeps all.
     pub fn purge(&mut self, max: usize) -> Result<(), WalError> {
         self.alive()?;
         let names = segment::list(self.disk.as_ref(), &self.dir)?;
@@ -241,7 +239,7 @@ impl Wal {
             }
             let path = name.path(&self.dir);
             self.disk.remove_file(&path).map_err(io_at(&path, "remove"))?;
-            // One at a time and oldest first: a crash must not leave a hole in the sequence.
+            // Delete oldest first and sync after each file, so that a crash cannot leave a gap in the sequence.
             if !failpoint::mutant!("purgeSyncSkipped") {
                 self.disk.sync_dir(&self.dir).map_err(io_at(&self.dir, "sync"))?;
             }
@@ -250,7 +248,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Syncs and removes the prepared segment.
+    /// Syncs the WAL and deletes the preallocated next segment.
     pub fn close(mut self) -> Result<(), WalError> {
         self.sync()?;
         if let Some(next) = self.next.take() {
@@ -260,8 +258,7 @@ impl Wal {
         Ok(())
     }
 
-    /// Begins a new segment if the present one has no room for a record with so many bytes of data. Behind its end the disk may be
-    /// full; only the first record of a segment, if it is larger than that, is written there.
+    /// Starts a new segment if a record with `bytes` of payload does not fit in the tail, because writing past the preallocated size can fail on a full disk. Only an oversized first record extends past that size.
     fn make_way(&mut self, bytes: usize) -> Result<(), WalError> {
         let end = self.offset + self.encoder.buffer.len() as u64;
         if end + (bytes + RECORD_BYTES) as u64 <= self.options.segment_bytes || end <= self.head {
@@ -278,8 +275,7 @@ impl Wal {
         Ok(())
     }
 
-    /// A sync that is the first to write a reserved block waits for the file system to record that, which takes as long again.
-    /// So one sync does it for many (PostgreSQL's `wal_init_zero`, piece by piece). What the file reads as does not change.
+    /// Zeroes preallocated blocks ahead of the write offset, without changing the file's contents. The first sync of a preallocated block also waits for a file system metadata update, which doubles its latency. Zeroing ahead pays that cost once for many blocks, like an incremental version of PostgreSQL's `wal_init_zero`.
     fn zero_ahead(&mut self) -> Result<(), WalError> {
         if self.offset <= self.zeroed || self.offset >= self.options.segment_bytes {
             return Ok(());
@@ -289,14 +285,14 @@ impl Wal {
         let tail = self.tail();
         let outcome =
             tail.file.write_zeros(self.offset, self.zeroed - self.offset).map_err(io_at(&tail.path, "write to"));
-        // Where reservations do not hold (btrfs, zfs) there may be room for records and none for this.
+        // Zeroing is optional. On btrfs and zfs, preallocation does not reserve space, so the zeros may not fit although records still do.
         if outcome.as_ref().is_err_and(WalError::is_for_want_of_room) {
             return Ok(());
         }
         self.poison_on_error(outcome)
     }
 
-    /// Ends the full tail and begins the next segment. Everything appended is durable.
+    /// Closes the tail segment and starts the next one. Everything appended must already be durable.
     fn cut(&mut self) -> Result<(), WalError> {
         let tail = self.tail();
         tail.file.set_len(self.offset).map_err(io_at(&tail.path, "truncate"))?;
@@ -305,7 +301,7 @@ impl Wal {
         }
         let name = Name { seq: tail.name.seq + 1, index: self.last_index + 1 };
         self.prepare_next()?;
-        let Prepared { path, file } = self.next.take().expect("prepared just above");
+        let Prepared { path, file } = self.next.take().expect("prepare_next sets the next segment");
         self.encoder.crc_record();
         self.encoder.record(Kind::Metadata, &self.metadata);
         if !self.hard_state.is_empty() {
@@ -329,7 +325,7 @@ impl Wal {
     }
 
     fn tail(&self) -> &Segment {
-        self.segments.last().expect("a log has a tail")
+        self.segments.last().expect("a WAL has at least one segment")
     }
 
     fn alive(&self) -> Result<(), WalError> {
@@ -346,7 +342,7 @@ impl Wal {
     }
 }
 
-/// A log that is locked and read, and not yet changed: the time to refuse it.
+/// A WAL that has been locked and replayed but not modified, so the caller can still reject it before it is repaired.
 pub struct Opening {
     disk: SharedDisk,
     dir: PathBuf,
@@ -358,10 +354,10 @@ pub struct Opening {
 }
 
 impl Opening {
-    /// Locks the log and reads it from a snapshot that it records.
+    /// Locks the WAL and replays it from the raft snapshot `at`.
     ///
     /// # Errors
-    /// The log is locked, damaged, does not reach back to the snapshot, or the disk failed.
+    /// Fails if the WAL is locked, is corrupted or does not contain the snapshot, and on I/O errors.
     pub fn open(disk: SharedDisk, dir: &Path, at: &WalSnapshot) -> Result<(Opening, Replay), WalError> {
         let names = segment::list_from(disk.as_ref(), dir, at.index)?;
         let segments: Result<Vec<_>, _> = names.iter().map(|n| segment::open_locked(disk.as_ref(), dir, *n)).collect();
@@ -374,24 +370,22 @@ impl Opening {
         Ok((Opening { disk, dir: dir.to_path_buf(), segments, end, last_index, metadata, hard_state }, replay))
     }
 
-    /// What stands behind a torn record, if there is one: a damaged length or sector inside the log looks like a torn
-    /// write at its end, but records of later syncs follow it.
+    /// Describes the torn record that ended the replay, if any. A corrupted length or sector in the middle of the WAL looks like a torn final write. The caller can distinguish the two because records from later syncs follow only the former.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Fails on I/O errors.
     pub fn behind_torn(&self) -> Result<Option<Behind>, WalError> {
         behind_torn(&self.segments, self.end)
     }
 
-    /// Makes the log ready for appending: removes what crashes left, repairs a torn tail (a copy of the damaged segment
-    /// stays as `<name>.broken`), rewrites and syncs the tail.
+    /// Prepares the WAL for appending. Removes temporary files, repairs a torn tail (keeping a copy of the segment as `<name>.broken`), then rewrites and syncs the tail.
     ///
     /// # Errors
-    /// The disk failed.
+    /// Fails on I/O errors.
     pub fn settle(self, options: WalOptions) -> Result<Wal, WalError> {
         let Opening { disk, dir, segments, end, last_index, metadata, hard_state } = self;
         clear_leftovers(disk.as_ref(), &dir)?;
-        let tail = segments.last().expect("list_from answers at least one");
+        let tail = segments.last().expect("list_from returns at least one segment");
         settle_tail(disk.as_ref(), &dir, tail, end, options.segment_bytes)?;
         Ok(Wal {
             disk,
@@ -403,7 +397,7 @@ impl Opening {
             segments,
             offset: end.offset,
             zeroed: 0,
-            // What it began with is not looked for: at worst it ends early.
+            // The header size of a reopened segment is not tracked. At worst, the segment is cut early.
             head: 0,
             encoder: Encoder::new(end.crc),
             unsynced: false,
@@ -414,17 +408,17 @@ impl Opening {
     }
 }
 
-/// See [`Opening::behind_torn`].
+/// A partially written or corrupted record at which WAL replay stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Behind {
     pub path: PathBuf,
-    /// Where the torn record stands, bytes.
+    /// Byte offset of the torn record in its segment.
     pub offset: u64,
-    /// The highest commit index in readable hard states behind it; 0 = none.
+    /// Highest commit index in the readable `HardState` records after the torn record, or 0 if there are none.
     pub commit: u64,
 }
 
-/// Removes segments that were prepared and never used (`0.tmp`, `1.tmp`, as Go names them too).
+/// Removes unused preallocated segments (`0.tmp` and `1.tmp`, the same names as in Go etcd).
 fn clear_leftovers(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     for name in disk.read_dir(dir).map_err(io_at(dir, "list"))? {
         let prepared = name.strip_suffix(".tmp").is_some_and(|n| n.bytes().all(|b| b.is_ascii_digit()));
@@ -436,7 +430,7 @@ fn clear_leftovers(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     Ok(())
 }
 
-/// A directory that holds anything but leftovers is somebody's. (`lost+found`: ext4's, at the top of each file system.)
+/// Fails if the directory contains anything other than `.tmp` files, `.broken` files and `lost+found`, which ext4 creates at the root of a file system.
 fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     let names = disk.read_dir(dir).map_err(io_at(dir, "list"))?;
     match names.into_iter().find(|n| !n.ends_with(".tmp") && !n.ends_with(".broken") && n != "lost+found") {
@@ -445,8 +439,7 @@ fn refuse_foreign(disk: &dyn Disk, dir: &Path) -> Result<(), WalError> {
     }
 }
 
-/// Makes the directory and the first segment in it, which gets its name when it is whole. Go renames a directory
-/// instead; this works on mount points and through links, too.
+/// Creates the WAL directory and its first segment, which is renamed into place once complete. Go etcd renames the directory instead, which does not work for mount points and symlinks.
 fn create_directory(
     disk: &dyn Disk,
     dir: &Path,
@@ -470,37 +463,36 @@ fn create_directory(
     Ok(file)
 }
 
-/// A new, locked file of zeros. What stands there is a leftover.
+/// Creates a locked, preallocated file of zeros, replacing any stale file at `path`.
 fn new_file(disk: &dyn Disk, path: &Path, bytes: u64) -> Result<Box<dyn File>, WalError> {
-    if disk.exists(path).map_err(io_at(path, "look for"))? {
+    if disk.exists(path).map_err(io_at(path, "stat"))? {
         disk.remove_file(path).map_err(io_at(path, "remove"))?;
     }
     let file = disk.open(path, OpenOptions::create_new().mode(FILE_MODE)).map_err(io_at(path, "create"))?;
     segment::lock(path, file.as_ref())?;
     if let Err(e) = file.allocate(bytes) {
-        // What there is of it would only take room on a full disk; that it can't be removed changes nothing.
+        // Remove the partially allocated file so that it does not use space on a full disk. A failure here is harmless.
         drop(disk.remove_file(path));
         return Err(io_at(path, "allocate")(e));
     }
     Ok(file)
 }
 
-/// Rewrites the valid part of the tail, zeroes the rest, makes both durable. A torn segment is copied away first. The room that is
-/// reserved for the rest stays so: on a full disk somebody else would have it at once.
+/// Rewrites the valid part of the tail segment, zeroes the rest and syncs the file. A torn segment is backed up first. The unused part stays allocated, because another writer could take the space on a full disk.
 fn settle_tail(disk: &dyn Disk, dir: &Path, tail: &Segment, end: End, segment_bytes: u64) -> Result<(), WalError> {
     if end.torn {
         keep_torn(disk, tail)?;
         tracing::info!(path = %tail.path.display(), offset = end.offset, error = "unexpected EOF", "repaired WAL");
     }
-    // Where a sync failed, the kernel takes what it should have written for clean: no later one would write it.
+    // After a failed sync, the kernel marks the unwritten pages clean. Rewrite them so that the next sync persists them.
     if !failpoint::mutant!("tailRewriteSkipped") {
         copy_bytes(tail, end.offset, &tail.path, tail.file.as_ref())?;
     }
     let len = end.offset.max(segment_bytes);
-    if tail.file.len().map_err(io_at(&tail.path, "measure"))? > len {
+    if tail.file.len().map_err(io_at(&tail.path, "stat"))? > len {
         tail.file.set_len(len).map_err(io_at(&tail.path, "truncate"))?;
     }
-    // Zeros whose sync failed at the last start are in the cache alone: it is the disk that is to be looked at.
+    // Evict the file so that the next read comes from disk. If a sync failed during the previous startup, the zeros written then exist only in the page cache.
     tail.file.evict();
     clear_from(tail, end.offset)?;
     if end.offset < segment_bytes {
@@ -509,7 +501,7 @@ fn settle_tail(disk: &dyn Disk, dir: &Path, tail: &Segment, end: End, segment_by
     if !failpoint::mutant!("openedLogSyncSkipped") {
         tail.file.sync_all().map_err(io_at(&tail.path, "sync"))?;
     }
-    // Reading has cached it in large folios, in which small appends cost a fifth more.
+    // Reading cached the file in large folios, which make small appends about 20% more expensive.
     tail.file.evict();
     if failpoint::mutant!("openedLogNamesSyncSkipped") {
         return Ok(());
@@ -517,9 +509,9 @@ fn settle_tail(disk: &dyn Disk, dir: &Path, tail: &Segment, end: End, segment_by
     disk.sync_dir(dir).map_err(io_at(dir, "sync"))
 }
 
-/// Writes zeros over whatever else stands there.
+/// Zeroes any nonzero data from `offset` to the end of the segment.
 fn clear_from(tail: &Segment, offset: u64) -> Result<(), WalError> {
-    let len = tail.file.len().map_err(io_at(&tail.path, "measure"))?;
+    let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
     let mut chunk = vec![0; COPY_CHUNK.min(len.saturating_sub(offset) as usize)];
     let mut at = offset;
     while at < len {
@@ -534,26 +526,26 @@ fn clear_from(tail: &Segment, offset: u64) -> Result<(), WalError> {
     Ok(())
 }
 
-/// Copies a torn segment to where people may look at it. On a full disk there is none: the log itself needs no copy.
+/// Copies a torn segment to `<name>.broken` for later diagnosis. Skips the copy if the disk is full, because recovery does not need it.
 fn keep_torn(disk: &dyn Disk, tail: &Segment) -> Result<(), WalError> {
     let mut broken = tail.path.as_os_str().to_owned();
     broken.push(".broken");
     let broken = PathBuf::from(broken);
     let copy = disk.open(&broken, OpenOptions::create().mode(FILE_MODE)).map_err(io_at(&broken, "create"))?;
     copy.set_len(0).map_err(io_at(&broken, "truncate"))?;
-    let len = tail.file.len().map_err(io_at(&tail.path, "measure"))?;
+    let len = tail.file.len().map_err(io_at(&tail.path, "stat"))?;
     let written = copy_bytes(tail, len, &broken, copy.as_ref());
     match written.and_then(|()| copy.sync_all().map_err(io_at(&broken, "sync"))) {
         Err(e) if e.is_for_want_of_room() => {
             drop(copy);
-            tracing::warn!(path = %broken.display(), "the disk is full: the torn segment is repaired without a copy of it");
+            tracing::warn!(path = %broken.display(), "disk is full; repairing the torn WAL segment without a backup copy");
             disk.remove_file(&broken).map_err(io_at(&broken, "remove"))
         }
         kept => kept,
     }
 }
 
-/// Copies the first `len` bytes of a segment to the same place of `to`, which may be the segment itself.
+/// Copies the first `len` bytes of a segment to the same offsets in `to`, which may be the segment itself.
 fn copy_bytes(from: &Segment, len: u64, to_path: &Path, to: &dyn File) -> Result<(), WalError> {
     let mut chunk = vec![0; COPY_CHUNK.min(len as usize)];
     let mut at = 0;

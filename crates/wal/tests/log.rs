@@ -1,4 +1,4 @@
-//! The log against a simulated disk: bytes, round trips, crashes at every operation, damage everywhere.
+//! WAL tests on a simulated disk: byte format, round trips, a crash at every operation and corruption at every offset.
 
 use api::raft::{ConfState, Entry, EntryKind, HardState, Snapshot, SnapshotMetadata};
 use bytes::Bytes;
@@ -56,8 +56,8 @@ fn a_new_segment_has_the_bytes_that_go_writes() {
     assert_eq!(bytes[..16], [4, 0, 0, 0, 0, 0, 0, 0x84, 0x08, 4, 0x10, 0, 0, 0, 0, 0]);
     assert_eq!(bytes[24..27], [0x08, 1, 0x10]);
     let tail = bytes.iter().rposition(|b| *b != 0).unwrap() + 1;
-    assert!(bytes[..tail].windows(6).any(|w| w == [0x1a, 4, 0x08, 0, 0x10, 0]), "the snapshot record {{0, 0}}");
-    assert!(bytes[..tail].windows(8).any(|w| w == [0x1a, 6, 0x08, 1, 0x10, 0, 0x18, 1]), "the hard state");
+    assert!(bytes[..tail].windows(6).any(|w| w == [0x1a, 4, 0x08, 0, 0x10, 0]), "missing snapshot record {{0, 0}}");
+    assert!(bytes[..tail].windows(8).any(|w| w == [0x1a, 6, 0x08, 1, 0x10, 0, 0x18, 1]), "missing HardState record");
 }
 
 #[test]
@@ -119,12 +119,12 @@ fn entries_states_and_snapshots_come_back_across_segments() {
     wal.purge(before - 2).unwrap();
     assert_eq!(sim.list().len(), before - 2);
     wal.purge(1).unwrap();
-    assert!(sim.list().len() > 1, "locked segments stay");
+    assert!(sim.list().len() > 1, "purge must keep locked segments");
     drop(wal);
     assert_eq!(open(&disk, &at(40, 1)).unwrap().1.entries, expected[40..]);
 }
 
-/// Seed 11917 of the cluster simulator: a member whose log ended at its snapshot had entries again that a leader had replaced.
+/// Regression test for cluster simulator seed 11917: when a member's raft log ended at its snapshot, replay resurrected entries that a leader had overwritten.
 #[test]
 fn what_a_leader_replaced_does_not_come_back_behind_a_snapshot() {
     let (_sim, disk) = sim(1);
@@ -141,24 +141,24 @@ fn what_a_leader_replaced_does_not_come_back_behind_a_snapshot() {
     let (mut wal, replay) = open(&disk, &at(9, 2)).unwrap();
     assert_eq!(replay.entries, []);
     append(&mut wal, 3, 10..=11);
-    // A leader's database took the place of all that.
+    // A snapshot from the leader replaces the whole raft log.
     wal.save_snapshot(&at(10, 4)).unwrap();
     drop(wal);
     assert_eq!(Wal::read_only(&disk, Path::new(DIR), &at(9, 2)).unwrap().entries, [entry(3, 10, 9), entry(3, 11, 9)]);
     assert_eq!(open(&disk, &at(10, 4)).unwrap().1.entries, []);
 }
 
-/// Leaders of several terms replaced what this member had, at and behind what became its snapshot.
+/// Leaders of several terms overwrite the member's entries at and after the index of its later snapshot.
 #[test]
 fn what_was_appended_behind_replaced_entries_is_replaced_too() {
-    // Term and indexes of each append; the entries behind the snapshot (5, 5).
+    // Each case lists the term and index range of each append, then the entries expected after the snapshot at index 5, term 5.
     type History<'a> = &'a [(u64, std::ops::RangeInclusive<u64>)];
     let cases: [(History<'_>, &[(u64, u64)]); 5] = [
         (&[(4, 1..=6), (6, 7..=7), (5, 5..=5)], &[]),
         (&[(4, 1..=5), (6, 6..=7), (5, 5..=5)], &[]),
         (&[(4, 1..=5), (6, 6..=7), (5, 5..=5), (8, 6..=6)], &[(8, 6)]),
         (&[(3, 1..=4), (5, 5..=6), (6, 7..=8), (7, 7..=7)], &[(5, 6), (7, 7)]),
-        // The snapshot came with a leader's database.
+        // In this case the snapshot was received from the leader.
         (&[(4, 1..=6), (6, 7..=7)], &[]),
     ];
     for (history, expected) in cases {
@@ -174,7 +174,7 @@ fn what_was_appended_behind_replaced_entries_is_replaced_too() {
             replay.entries.iter().map(|entry| (entry.term, entry.index)).collect()
         };
         assert_eq!(found(&disk), expected, "{history:?}");
-        // The log goes on from the snapshot.
+        // Entries appended after the snapshot are replayed.
         wal.append(&HardState::default(), &[entry(9, 6, 9), entry(9, 7, 9)]).unwrap();
         wal.sync().unwrap();
         assert_eq!(found(&disk), [(9, 6), (9, 7)], "{history:?}");
@@ -185,7 +185,7 @@ fn what_was_appended_behind_replaced_entries_is_replaced_too() {
 fn a_failed_sync_poisons_the_log_and_its_tail_is_settled_at_open() {
     let (sim, disk) = sim(1);
     let mut wal = create(&disk).unwrap();
-    // Several of the kernel's pages: truncating the file writes the last one again.
+    // The entry must span several pages, because truncating the file would rewrite the last page anyway.
     wal.append(&HardState { term: 1, vote: 1, commit: 0 }, &[entry(1, 1, 9000)]).unwrap();
     sim.inject(Fault::Sync { after: 0 });
     assert!(matches!(wal.sync(), Err(WalError::Io { .. })));
@@ -195,7 +195,7 @@ fn a_failed_sync_poisons_the_log_and_its_tail_is_settled_at_open() {
     let (_, replay) = open(&disk, &start()).unwrap();
     assert_eq!(replay.entries, [entry(1, 1, 9000)]);
     sim.reboot(Crash::Lose);
-    assert_eq!(open(&disk, &start()).unwrap().1.entries, [entry(1, 1, 9000)], "what open answered is durable");
+    assert_eq!(open(&disk, &start()).unwrap().1.entries, [entry(1, 1, 9000)], "entries returned by open must be durable");
 }
 
 #[test]
@@ -204,7 +204,7 @@ fn what_a_failed_start_had_cleared_behind_the_log_is_cleared_again() {
     let (sim, disk) = sim(1);
     let options = WalOptions { segment_bytes: 4 * PAGE, ..OPTIONS };
     singles(&mut Wal::create(disk.clone(), Path::new(DIR), metadata(), options).unwrap(), 1..=3);
-    // A sector of a write whose beginning a loss of power took.
+    // Simulate a torn write whose first sectors were lost in a power failure.
     let path = sim.list()[0].clone();
     let file = disk.open(&path, disk::OpenOptions::write()).unwrap();
     file.write_at(&[7; 512], 2 * PAGE).and_then(|()| file.sync_data()).unwrap();
@@ -215,10 +215,10 @@ fn what_a_failed_start_had_cleared_behind_the_log_is_cleared_again() {
     assert_eq!(open().unwrap(), 3);
     sim.reboot(Crash::Lose);
     let behind = &sim.read_whole(&path).unwrap()[PAGE as usize..];
-    assert!(behind.iter().all(|byte| *byte == 0), "the log would run into it");
+    assert!(behind.iter().all(|byte| *byte == 0), "the segment must be zeroed after the last record");
 }
 
-/// What the log was told, and how much of it was synced.
+/// The batches appended to the WAL, and how many of them were synced.
 #[derive(Default)]
 struct Model {
     appended: Vec<Vec<Entry>>,
@@ -226,7 +226,7 @@ struct Model {
     created: bool,
 }
 
-/// Runs a fixed history until the disk crashes.
+/// Runs a fixed workload until it completes or the disk crashes.
 fn history(disk: &SharedDisk, model: &mut Model) -> Result<(), WalError> {
     let mut wal = create(disk)?;
     model.created = true;
@@ -271,7 +271,7 @@ fn a_crash_at_any_operation_loses_nothing_synced_and_invents_nothing() {
     }
 }
 
-/// Opens, with a crash during the repair too, and compares.
+/// Reopens the WAL, crashing once more during the repair, and compares its contents with the model.
 fn check_recovery(sim: &SimDisk, disk: &SharedDisk, model: &Model, crash: Crash, n: u64) {
     if !model.created && !wal::exists(disk, Path::new(DIR)).unwrap() {
         return create(disk).map(drop).unwrap();
@@ -360,20 +360,20 @@ fn snapshot_files_come_back_and_broken_ones_are_set_aside() {
     disk.open(&dir.join("0000000000000004.snap.db"), disk::OpenOptions::create()).unwrap();
     disk.open(&dir.join("0000000000000006.snap.db"), disk::OpenOptions::create()).unwrap();
     snaps.clear_leftovers(Some(6)).unwrap();
-    assert!(sim.list().iter().any(|p| p.ends_with("0000000000000006.snap.db")), "it is to be adopted");
-    assert!(!sim.list().iter().any(|p| p.ends_with("0000000000000004.snap.db")), "nobody will ask for it");
+    assert!(sim.list().iter().any(|p| p.ends_with("the database snapshot to be installed must be kept")), "it is to be adopted");
+    assert!(!sim.list().iter().any(|p| p.ends_with("an orphaned database snapshot must be deleted")), "nobody will ask for it");
     for image in ["0000000000000008.snap.db", "0000000000000009.snap.db"] {
         disk.open(&dir.join(image), disk::OpenOptions::create()).unwrap();
     }
     snaps.purge(1, 8, 5).unwrap();
-    assert_eq!(snaps.list().unwrap().len(), 2, "the log records no newer one than 5");
+    assert_eq!(snaps.list().unwrap().len(), 2, "snapshot 5 must be kept because it is the newest in the WAL");
     snaps.purge(1, 8, 7).unwrap();
     assert_eq!(snaps.list().unwrap(), ["0000000000000002-0000000000000007.snap"]);
-    assert!(sim.list().iter().any(|p| p.ends_with("0000000000000009.snap.db")), "it may still be installed");
+    assert!(sim.list().iter().any(|p| p.ends_with("0000000000000009.snap.db")), "a database snapshot ahead of the applied index must be kept");
     assert_eq!(sim.list().len(), 3);
 }
 
-/// A batch of single entries, each with the hard state that commits the one before: as an only voter writes them.
+/// Appends and syncs entries one at a time, each with a `HardState` that commits the previous one, as a single-voter cluster does.
 fn singles(wal: &mut Wal, entries: std::ops::RangeInclusive<u64>) {
     for index in entries {
         wal.append(&HardState { term: 1, vote: 1, commit: index - 1 }, &[entry(1, index, 40)]).unwrap();
@@ -394,20 +394,20 @@ fn a_damaged_length_is_told_from_a_torn_write_by_what_stands_behind_it() {
     assert_eq!(Wal::inspect(&disk, Path::new(DIR), &start()).unwrap().1, None);
     drop(clean);
     let bytes = disk.read(&path, 1 << 20).unwrap();
-    // Every frame's length gets a bit that reaches past the end of the file.
+    // For each frame in turn, flip a bit so that its length extends past the end of the file.
     let (mut at, mut told) = (0, 0);
     while let Some(head) = bytes.get(at..at + 8).filter(|head| head.iter().any(|b| *b != 0)) {
         let word = u64::from_le_bytes(head.try_into().unwrap());
         let size = (word & 0xff_ffff_ffff_ffff) as usize;
         assert!(sim.corrupt(&path, at as u64 + 3, 0x08));
         if let Ok((opening, replay)) = Opening::open(disk.clone(), Path::new(DIR), &start()) {
-            let behind = opening.behind_torn().unwrap().expect("a length past the end looks torn");
+            let behind = opening.behind_torn().unwrap().expect("a length past the end of the file must be reported as a torn record");
             assert_eq!(behind.offset, at as u64);
             let last = replay.entries.last().map_or(0, |e| e.index);
-            // The last two entries have no chain of two records with a later commit behind them.
+            // Corruption in the last two entries is undetectable, because no verifiable record with a higher commit index follows them.
             assert!(behind.commit > last || last >= 10, "at {at}: {behind:?}, last {last}");
             told += usize::from(behind.commit > last);
-            // Who only reads is told the same.
+            // Read-only inspection reports the same result.
             assert_eq!(Wal::inspect(&disk, Path::new(DIR), &start()).unwrap(), (replay, Some(behind)));
         }
         assert!(sim.corrupt(&path, at as u64 + 3, 0x08));
@@ -443,7 +443,7 @@ fn a_full_disk_takes_the_next_segment_but_not_this_one() {
     let mut wal = create(&disk).unwrap();
     sim.inject(Fault::Full(0));
     assert!(wal.prepare_next().is_err());
-    assert!(disk.read_dir(Path::new(DIR)).unwrap().iter().all(|name| !name.ends_with(".tmp")), "it takes no room");
+    assert!(disk.read_dir(Path::new(DIR)).unwrap().iter().all(|name| !name.ends_with(".tmp")), "a failed preallocation must not leave a temporary file");
     singles(&mut wal, 1..=3);
     sim.inject(Fault::Heal);
     wal.prepare_next().unwrap();
@@ -465,7 +465,7 @@ fn a_torn_log_is_copied_for_people_and_opens_without_that_on_a_full_disk() {
         while let size @ 1.. = u64::from_le_bytes(bytes[end..end + 8].try_into().unwrap()) & 0xff_ffff_ffff_ffff {
             end += 8 + (size as usize).next_multiple_of(8);
         }
-        // The beginning of a record that is longer than what is there.
+        // Append a length field that extends past the end of the file.
         let file = disk.open(&path, disk::OpenOptions::write()).unwrap();
         file.write_at(&(1_u64 << 27).to_le_bytes(), end as u64).unwrap();
         sim.reboot(Crash::Keep);
@@ -476,7 +476,7 @@ fn a_torn_log_is_copied_for_people_and_opens_without_that_on_a_full_disk() {
     }
 }
 
-/// A crash came between the record of a leader's database and the state that commits it; then the leader had all entries.
+/// The member crashes between recording a leader's snapshot and the `HardState` that commits it. After the restart, the leader replicates the entries instead.
 #[test]
 fn a_snapshot_that_the_log_did_not_go_on_from_is_no_place_to_start() {
     let (_sim, disk) = sim(1);
@@ -498,7 +498,7 @@ fn an_empty_directory_that_is_there_already_is_used() {
     assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), 3);
 }
 
-/// Whatever fills the disk meanwhile: what was reserved is enough for what the log says that it takes.
+/// Even if the disk fills up, preallocated space covers the capacity that `append_capacity` reports.
 #[test]
 fn on_a_full_disk_a_record_that_would_cross_a_segment_s_end_begins_the_next() {
     for size in [100, 500, 900] {
@@ -513,9 +513,9 @@ fn on_a_full_disk_a_record_that_would_cross_a_segment_s_end_begins_the_next() {
             wal.append(&state, &[entry(1, index, size)]).unwrap();
             wal.sync().unwrap();
         }
-        assert!(index as usize * size > 2048, "{index} of {size} bytes are less than a segment");
+        assert!(index as usize * size > 2048, "{index} entries of {size} bytes do not fill a segment");
         drop(wal);
-        // Nor does the next start need more than there is.
+        // Reopening needs no additional disk space either.
         assert_eq!(open(&disk, &start()).unwrap().1.entries.len(), index as usize);
     }
 }
@@ -530,7 +530,7 @@ fn the_top_of_a_file_system_of_its_own_takes_a_log() {
 
 #[test]
 fn zeros_go_ahead_of_small_writes_now_and_then_and_of_large_ones_never() {
-    // 300,000 bytes and their frames reach into three stretches of 128 KiB, and into all quarters of a short segment.
+    // 300,000 bytes plus framing span three 128 KiB zeroing steps, or all four quarters of a small segment.
     for (segment, count, size, zeroings) in [(999_000, 300, 1000, 3), (350_000, 300, 1000, 4), (350_000, 30, 10_000, 0)]
     {
         let (sim, disk) = sim(1);
@@ -542,9 +542,9 @@ fn zeros_go_ahead_of_small_writes_now_and_then_and_of_large_ones_never() {
             wal.append(&HardState::default(), one).unwrap();
             wal.sync().unwrap();
         }
-        assert_eq!(sim.operations() - before, 2 * count + zeroings, "a write and a sync each, of {size} bytes");
+        assert_eq!(sim.operations() - before, 2 * count + zeroings, "expected one write and one sync per {size}-byte entry, plus the zeroing writes");
         sim.reboot(Crash::Lose);
-        assert_eq!(sim.read_whole(&sim.list()[0]).unwrap().len(), segment, "zeros stay within what is reserved");
+        assert_eq!(sim.read_whole(&sim.list()[0]).unwrap().len(), segment, "zeroing must not grow the segment");
         assert_eq!(Wal::read_only(&disk, Path::new(DIR), &start()).unwrap().entries, entries);
     }
 }

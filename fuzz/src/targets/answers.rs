@@ -1,4 +1,4 @@
-//! What the load tool reads of any server it is pointed at. Its checks, and so every figure, rest on these decoders.
+//! Fuzzes the response decoders of `oxetcd-bench`. Its validation, and therefore its results, depend on them.
 
 use super::{EMPTY, named};
 use crate::{Shape, Target};
@@ -9,13 +9,13 @@ use bench::wire::{Deframer, Failure, frame};
 use bytes::Bytes;
 use prost::Message;
 
-/// One byte says how long the chunks are; the rest is the body of an answer.
+/// Fuzzes gRPC deframing. The first input byte selects the chunk size, and the rest is a response body.
 pub const FRAMES: Target = Target {
     name: "bench-frames",
     covers: &[
         "bench/wire/deframe.rs::message",
         "bench/wire/deframe.rs::part",
-        "bench/skim.rs::whole_fields",
+        "bench/skim.rs::complete_fields_len",
         "bench/skim.rs::field_len",
     ],
     corpus: || {
@@ -26,7 +26,7 @@ pub const FRAMES: Target = Target {
         let Some((chunk, body)) = input.split_first() else { return false };
         let chunk = usize::from(*chunk) + 1;
         let at_once = messages(body, body.len().max(1), Deframer::message);
-        assert_eq!(messages(body, chunk, Deframer::message), at_once, "where chunks end changes nothing");
+        assert_eq!(messages(body, chunk, Deframer::message), at_once, "chunk boundaries should not affect the decoded messages");
         let mut message = Vec::new();
         let joined = |deframer: &mut Deframer| {
             while let Some(part) = deframer.part()? {
@@ -37,13 +37,13 @@ pub const FRAMES: Target = Target {
             }
             Ok(None)
         };
-        assert_eq!(messages(body, chunk, joined), at_once, "parts make the same messages");
+        assert_eq!(messages(body, chunk, joined), at_once, "incremental parts should reassemble into the same messages");
         named(at_once).is_some_and(|(_, is_cut)| !is_cut)
     },
     ..EMPTY
 };
 
-/// Any bytes are skimmed without harm; what prost makes of them, written as a server would, is skimmed as prost has read it.
+/// Fuzzes the `skim` parsers. They must not panic on any input, and must agree with prost on messages that prost has decoded and re-encoded.
 pub const FIELDS: Target = Target {
     name: "bench-fields",
     covers: &[
@@ -67,7 +67,7 @@ pub const FIELDS: Target = Target {
     ..EMPTY
 };
 
-/// What `take` gets of a body that comes in chunks of so many bytes, and whether that ends inside a message.
+/// Deframes `body` with `take`, in chunks of `chunk` bytes. Returns the messages and whether the body ends mid-message.
 fn messages(
     body: &[u8],
     chunk: usize,
@@ -83,7 +83,7 @@ fn messages(
     Ok((messages, deframer.is_in_a_message()))
 }
 
-/// Whether the input is such an answer at all.
+/// Decodes `input` as `M` and runs `check` on the message and its re-encoding. Returns whether it decoded.
 fn agrees<M: Message + Default>(input: &[u8], check: fn(&M, &[u8])) -> bool {
     M::decode(input).map(|answer| check(&answer, &answer.encode_to_vec())).is_ok()
 }
@@ -124,7 +124,7 @@ fn header() -> Option<pb::ResponseHeader> {
     Some(pb::ResponseHeader { cluster_id: 1, member_id: u64::MAX, revision: 3_000_000, raft_term: 2 })
 }
 
-/// With revisions of one to four bytes.
+/// Returns key-value pairs whose revisions encode as varints of one to four bytes.
 fn kvs() -> [KeyValue; 4] {
     let kv = KeyValue { key: "key".into(), value: vec![7; 130].into(), ..Default::default() };
     [3, 300, 30_000, 3_000_000].map(|mod_revision| KeyValue { mod_revision, ..kv.clone() })

@@ -1,4 +1,4 @@
-//! What the log's entries and the page store's records mean: a panic at apply would kill every member of the cluster.
+//! Fuzzes the application of raft entries and the loading of backend records. A panic while applying an entry would crash every member of the cluster.
 
 use super::world::{DB, disk, entry, read, store, store_options, write};
 use super::{EMPTY, named};
@@ -76,7 +76,7 @@ fn internal(fill: impl FnOnce(&mut pb::InternalRaftRequest)) -> Vec<u8> {
     request.encode_to_vec()
 }
 
-/// One request of every kind that this release applies. Behind them there are a key, a lease, a user with a role, and no alarm.
+/// Returns an encoded request of every kind that this release applies. Applying them in order leaves a key, a lease, a user with a role, and no alarms.
 pub fn requests() -> Vec<Vec<u8>> {
     let key = || Bytes::from_static(b"k");
     let put = pb::PutRequest { key: key(), value: key(), prev_kv: true, ..pb::PutRequest::default() };
@@ -129,7 +129,7 @@ fn small_requests() -> Vec<Vec<u8>> {
 }
 
 fn auth_requests() -> Vec<Vec<u8>> {
-    // A hash, as its bytes in base64: what it is of nobody asks here.
+    // A base64-encoded placeholder for a password hash. No password is ever checked against it.
     let hashed_password = || "JDJhJDEwJA==".to_owned();
     let user = |name: &str| pb::AuthUserAddRequest {
         name: name.into(),
@@ -164,23 +164,23 @@ fn auth_requests() -> Vec<Vec<u8>> {
         internal(|r| r.auth_user_revoke_role = Some(withdrawn)),
         internal(|r| r.auth_user_delete = Some(pb::AuthUserDeleteRequest { name: "v".into() })),
         internal(|r| r.auth_role_delete = Some(pb::AuthRoleDeleteRequest { role: "s".into() })),
-        // Refused: there is no root.
+        // AuthEnable fails here, because there is no root user.
         internal(|r| r.auth_enable = Some(pb::AuthEnableRequest {})),
         internal(|r| r.auth_disable = Some(pb::AuthDisableRequest {})),
     ]
 }
 
-/// A put, so that there is something.
+/// Returns an encoded put request, used to give the store a key.
 pub fn first_put() -> Vec<u8> {
     let put = pb::PutRequest { key: Bytes::from_static(b"k"), ..pb::PutRequest::default() };
     internal(|r| r.put = Some(put))
 }
 
-/// Applied twice in a row, then published, compacted, written and read back: an error is fine, also a fatal one.
+/// Applies the input twice as a raft entry, and then compacts, flushes and reads back the store. Any error is acceptable, even a fatal one, but a panic is not.
 fn entries(input: &[u8]) -> bool {
     let disk = disk();
     write(&disk, Path::new(DB), populated());
-    let mut store = Store::open(disk, Path::new(DB), store_options()).expect("a good file");
+    let mut store = Store::open(disk, Path::new(DB), store_options()).expect("failed to open the fixture database");
     let next = store.consistent_index() + 1;
     for index in next..next + 2 {
         let entry = entry(index, input.to_vec());
@@ -194,7 +194,7 @@ fn entries(input: &[u8]) -> bool {
     settle(&mut store)
 }
 
-/// All that follows an apply; then the page store has what memory had.
+/// Finishes any pending compaction, flushes the store, and asserts that the flush does not change the KV hash.
 fn settle(store: &mut Store) -> bool {
     while store.compaction_phase().is_some() {
         store.compact_index(10);
@@ -205,16 +205,16 @@ fn settle(store: &mut Store) -> bool {
         if named(checkpoint.run(&|_| ())).is_none() {
             return false;
         }
-        store.checkpointed(checkpoint).expect("it was written");
+        store.checkpointed(checkpoint).expect("failed to complete a flush that was written");
     }
     let (applied, _) = store.publish();
     let before = named(applied.hash_kv(0, &|_| ()));
     if let Some(mut checkpoint) = store.freeze() {
-        checkpoint.run(&|_| ()).expect("room");
-        store.checkpointed(checkpoint).expect("room");
+        checkpoint.run(&|_| ()).expect("failed to flush the store");
+        store.checkpointed(checkpoint).expect("failed to complete the flush");
     }
     let (applied, _) = store.publish();
-    assert_eq!(named(applied.hash_kv(0, &|_| ())), before, "a checkpoint changes nothing");
+    assert_eq!(named(applied.hash_kv(0, &|_| ())), before, "a flush should not change the KV hash");
     true
 }
 
@@ -222,7 +222,7 @@ fn conf_entry(data: Vec<u8>) -> Entry {
     Entry { term: 1, index: 2, kind: EntryKind::ConfChange, data: data.into() }
 }
 
-/// Members that come, move, are promoted, go.
+/// Returns configuration changes that add, update, promote and remove a member.
 fn conf_change_corpus() -> Vec<Vec<u8>> {
     let change = |kind, context: &str| {
         ConfChange { id: 1, kind, node_id: 7, context: Bytes::copy_from_slice(context.as_bytes()) }.encode()
@@ -237,30 +237,30 @@ fn conf_change_corpus() -> Vec<Vec<u8>> {
     ]
 }
 
-/// On a cluster that has a member already, and on one that has the learner.
+/// Applies the input as a configuration change, once to a cluster with a voter and once to one with a learner.
 fn conf_changes(input: &[u8]) -> bool {
     let mut understood = false;
     for learner in [false, true] {
         let mut store = store();
         let before = &conf_change_corpus()[usize::from(learner)];
         let before = Entry { index: 1, ..conf_entry(before.clone()) };
-        store.apply_conf_change(&before).expect("a member");
+        store.apply_conf_change(&before).expect("failed to add the fixture member");
         let entry = conf_entry(input.to_vec());
         let applied = named(store.apply_conf_change(&entry)).is_some();
-        assert!(applied || named(store::check_entry(&entry)).is_none(), "check_entry accepts what cannot be applied");
+        assert!(applied || named(store::check_entry(&entry)).is_none(), "check_entry accepted an entry that cannot be applied");
         understood |= applied && settle(&mut store);
     }
     understood
 }
 
-/// Entries of 3.5 that carry etcd 2 requests.
+/// Returns raft entries with v2 API requests, as written by etcd 3.5, and a v2 store snapshot.
 fn v2_corpus() -> Vec<Vec<u8>> {
     let request = |method: &str, path: &str, value: &str| {
-        // etcd 2's Request: 1 id, 2 method, 3 path, 4 value.
+        // Field numbers of the v2 `Request` message: 1 ID, 2 method, 3 path, 4 value.
         let mut bytes = vec![0x08, 3];
         for (tag, text) in [(0x12, method), (0x1a, path), (0x22, value)] {
             bytes.push(tag);
-            bytes.push(u8::try_from(text.len()).expect("a short text"));
+            bytes.push(u8::try_from(text.len()).expect("field length should fit in one byte"));
             bytes.extend_from_slice(text.as_bytes());
         }
         bytes
@@ -285,7 +285,7 @@ fn v2_entries(input: &[u8]) -> bool {
     (named(store.apply(&entry(1, input.to_vec()))).is_some() && settle(&mut store)) || is_snapshot
 }
 
-/// A record of the page store.
+/// A key-value record in a backend bucket.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Record {
     #[prost(bytes = "bytes", tag = "1")]
@@ -296,16 +296,16 @@ struct Record {
     value: Bytes,
 }
 
-/// The file of a store in which everything has happened once.
+/// Returns the database file of a store that has applied one request of every kind.
 pub fn populated() -> &'static [u8] {
     static FILE: LazyLock<Vec<u8>> = LazyLock::new(|| {
         let disk = disk();
-        disk.create_dir_all(Path::new("/db"), 0o700).expect("room");
-        let mut store = Store::open(disk.clone(), Path::new(DB), store_options()).expect("a new store");
+        disk.create_dir_all(Path::new("/db"), 0o700).expect("failed to create the database directory");
+        let mut store = Store::open(disk.clone(), Path::new(DB), store_options()).expect("failed to create a store");
         let member = Entry { index: 1, ..conf_entry(conf_change_corpus().swap_remove(0)) };
-        store.apply_conf_change(&member).expect("a member");
+        store.apply_conf_change(&member).expect("failed to add the fixture member");
         for (index, request) in (2..).zip(requests()) {
-            store.apply(&entry(index, request)).expect("requests of today");
+            store.apply(&entry(index, request)).expect("failed to apply a fixture request");
         }
         store.set_storage_version(Some("3.7.0"));
         settle(&mut store);
@@ -315,17 +315,17 @@ pub fn populated() -> &'static [u8] {
     &FILE
 }
 
-/// Every record of such a file, and some that Go writes.
+/// Returns every record in the fixture database, plus some that Go etcd writes.
 fn record_corpus() -> Vec<Vec<u8>> {
     let disk = disk();
     write(&disk, Path::new(DB), populated());
-    let db = bolt::Db::open(disk, Path::new(DB), bolt::Options::default()).expect("a good file");
+    let db = bolt::Db::open(disk, Path::new(DB), bolt::Options::default()).expect("failed to open the fixture database");
     let view = db.view();
     let mut all = Vec::new();
-    for bucket in view.buckets().expect("a good file") {
-        let range = view.range(&bucket, std::ops::Bound::Unbounded, std::ops::Bound::Unbounded).expect("a good file");
+    for bucket in view.buckets().expect("failed to list buckets") {
+        let range = view.range(&bucket, std::ops::Bound::Unbounded, std::ops::Bound::Unbounded).expect("failed to iterate over a bucket");
         for pair in range {
-            let (key, value) = pair.expect("a good file");
+            let (key, value) = pair.expect("failed to read a record");
             all.push(Record { bucket: bucket.clone(), key, value }.encode_to_vec());
         }
     }
@@ -349,13 +349,13 @@ fn record_corpus() -> Vec<Vec<u8>> {
     all
 }
 
-/// Put into a good file, which is then opened as at a start, and lived in.
+/// Inserts the input record into a valid database, opens it as at startup, and applies requests to it.
 fn records(input: &[u8]) -> bool {
     let Ok(record) = Record::decode(input) else { return false };
     let disk = disk();
     write(&disk, Path::new(DB), populated());
-    let db = bolt::Db::open(disk.clone(), Path::new(DB), bolt::Options::default()).expect("a good file");
-    let mut tx = db.begin().expect("a good file");
+    let db = bolt::Db::open(disk.clone(), Path::new(DB), bolt::Options::default()).expect("failed to open the fixture database");
+    let mut tx = db.begin().expect("failed to begin a write transaction");
     let put = tx
         .create_bucket(&record.bucket)
         .and_then(|()| tx.put(&record.bucket, record.key.clone(), record.value.clone(), Fill::Half))

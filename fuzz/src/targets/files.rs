@@ -1,4 +1,4 @@
-//! What a disk may hold: the log's segments and names, `.snap` files, pages.
+//! Fuzzes the on-disk formats: WAL segments and their file names, `.snap` files, and backend pages.
 
 use super::peers::snapshot;
 use super::world::{DB, disk, entry, read, write};
@@ -92,25 +92,25 @@ fn origin() -> WalSnapshot {
     WalSnapshot { index: 0, term: 0, conf_state: None }
 }
 
-/// One segment with entries, states and a snapshot mark, without the preallocated rest and with it.
+/// Returns a WAL segment with entries, hard states and a snapshot record, both without and with trailing preallocated space.
 fn log_corpus() -> Vec<Vec<u8>> {
     let disk = disk();
     let options = WalOptions { segment_bytes: 1 << 20, ..WalOptions::default() };
-    let mut wal = Wal::create(disk.clone(), Path::new(WAL), Bytes::from_static(b"meta"), options).expect("room");
+    let mut wal = Wal::create(disk.clone(), Path::new(WAL), Bytes::from_static(b"meta"), options).expect("failed to create the WAL");
     let entries: Vec<Entry> = (1..20).map(|i| entry(i, vec![b'e'; usize::try_from(i * 7).unwrap_or(1)])).collect();
-    wal.append(&HardState { term: 1, vote: 1, commit: 5 }, &entries).expect("room");
-    wal.sync().expect("room");
-    wal.save_snapshot(&WalSnapshot { index: 5, term: 1, conf_state: Some(ConfState::default()) }).expect("room");
+    wal.append(&HardState { term: 1, vote: 1, commit: 5 }, &entries).expect("failed to append to the WAL");
+    wal.sync().expect("failed to sync the WAL");
+    wal.save_snapshot(&WalSnapshot { index: 5, term: 1, conf_state: Some(ConfState::default()) }).expect("failed to write a snapshot record");
     wal.append(&HardState { term: 1, vote: 1, commit: 19 }, &[entry(20, vec![]), entry(20, b"again".to_vec())])
-        .expect("room");
-    wal.sync().expect("room");
+        .expect("failed to append to the WAL");
+    wal.sync().expect("failed to sync the WAL");
     drop(wal);
     let whole = read(&disk, Path::new(SEGMENT));
     let end = whole.iter().rposition(|b| *b != 0).map_or(0, |at| at + 1);
     vec![whole[..end.next_multiple_of(8)].to_vec(), whole[..4096].to_vec()]
 }
 
-/// Opened for writing, appended to, opened again: what was appended is there.
+/// Opens the input as a WAL segment, appends an entry, and checks that the entry is there after reopening.
 fn log(input: &[u8]) -> bool {
     let disk = disk();
     write(&disk, Path::new(SEGMENT), input);
@@ -118,40 +118,40 @@ fn log(input: &[u8]) -> bool {
     let read = named(Wal::read_only(&disk, Path::new(WAL), &origin()));
     let mut seen = 0;
     drop(named(wal::look(&disk, Path::new(WAL), &mut |_| seen += 1)));
-    assert!(seen <= input.len() / 8, "a record has a length at least");
+    assert!(seen <= input.len() / 8, "each record should take at least 8 bytes of input");
     let between = named(wal::read_between(&disk, Path::new(WAL), 3, Some(9)));
     assert!(between.is_none_or(|log| log.entries.iter().all(|entry| (3..9).contains(&entry.index))));
     let opened = named(Wal::open(disk.clone(), Path::new(WAL), &origin(), wal_options()));
     let Some((mut wal, replay)) = opened else { return false };
-    assert_eq!(read.map(|read| read.entries).as_ref(), Some(&replay.entries), "who only reads sees the same");
+    assert_eq!(read.map(|read| read.entries).as_ref(), Some(&replay.entries), "read-only and read-write replay should return the same entries");
     let index = replay.entries.last().map_or(0, |e| e.index) + 1;
-    wal.append(&HardState { term: 9, vote: 0, commit: 0 }, &[entry(index, b"new".to_vec())]).expect("room");
-    wal.sync().expect("room");
+    wal.append(&HardState { term: 9, vote: 0, commit: 0 }, &[entry(index, b"new".to_vec())]).expect("failed to append to the WAL");
+    wal.sync().expect("failed to sync the WAL");
     drop(wal);
-    let (_, again) = Wal::open(disk, Path::new(WAL), &origin(), wal_options()).expect("a repaired log opens");
+    let (_, again) = Wal::open(disk, Path::new(WAL), &origin(), wal_options()).expect("a repaired WAL should reopen");
     assert_eq!(again.entries.last().map(|e| e.index), Some(index));
     assert_eq!(again.entries.len(), replay.entries.len() + 1);
     true
 }
 
-/// Right checksums for all records, up to the first that is none.
-/// A member's log, whose first entry adds it.
+/// Returns a member's WAL segment, whose first entry adds that member to the cluster.
 pub fn member_log() -> Vec<Vec<u8>> {
     let disk = disk();
     let options = WalOptions { segment_bytes: 1 << 16, ..WalOptions::default() };
     let metadata = api::pb::etcdserverpb::Metadata { node_id: Some(1), cluster_id: Some(1) }.encode_to_vec();
-    let mut wal = Wal::create(disk.clone(), Path::new(WAL), metadata.into(), options).expect("room");
+    let mut wal = Wal::create(disk.clone(), Path::new(WAL), metadata.into(), options).expect("failed to create the WAL");
     let context = store::member_json(1, &["http://127.0.0.1:1".to_owned()], "a");
     let change = api::raft::ConfChange { id: 0, kind: Default::default(), node_id: 1, context: context.into() };
     let mut entries: Vec<Entry> = (1..6).map(|i| entry(i, Vec::new())).collect();
     entries[0].kind = EntryKind::ConfChange;
     entries[0].data = change.encode().into();
-    wal.append(&HardState { term: 1, vote: 1, commit: 0 }, &entries).expect("room");
-    wal.sync().expect("room");
+    wal.append(&HardState { term: 1, vote: 1, commit: 0 }, &entries).expect("failed to append to the WAL");
+    wal.sync().expect("failed to sync the WAL");
     drop(wal);
-    vec![disk.read(Path::new(SEGMENT), 1 << 20).expect("a segment")]
+    vec![disk.read(Path::new(SEGMENT), 1 << 20).expect("failed to read the WAL segment")]
 }
 
+/// Recomputes the CRC of each WAL record, up to the first one that cannot be decoded.
 pub fn mend_records(input: &mut Vec<u8>) {
     let (mut out, mut at, mut crc) = (Vec::new(), 0, 0);
     while let Some((record, next)) = record_at(input, at) {
@@ -169,7 +169,7 @@ pub fn mend_records(input: &mut Vec<u8>) {
     *input = out;
 }
 
-/// The type of the record that a segment begins with.
+/// Type of the CRC record that starts each WAL segment.
 const CRC: i64 = 4;
 
 fn record_at(input: &[u8], at: usize) -> Option<(walpb::Record, usize)> {
@@ -180,7 +180,7 @@ fn record_at(input: &[u8], at: usize) -> Option<(walpb::Record, usize)> {
     (next <= input.len()).then_some((record, next))
 }
 
-/// Files of these names, one a line; the first has a log's beginning.
+/// Creates a valid WAL segment under each file name in the input, one name per line, and opens the directory.
 fn log_names(input: &[u8]) -> bool {
     let disk = disk();
     let whole = log_corpus().swap_remove(0);
@@ -190,11 +190,11 @@ fn log_names(input: &[u8]) -> bool {
         }
         write(&disk, &PathBuf::from(WAL).join(name), &whole);
     }
-    disk.create_dir_all(Path::new(WAL), 0o700).expect("room");
+    disk.create_dir_all(Path::new(WAL), 0o700).expect("failed to create the WAL directory");
     let exists = named(wal::exists(&disk, Path::new(WAL)));
     let snapshots = named(wal::valid_snapshots(&disk, Path::new(WAL)));
     let opened = named(Wal::open(disk, Path::new(WAL), &origin(), wal_options()));
-    assert!(opened.is_none() || exists == Some(true), "what is opened is there");
+    assert!(opened.is_none() || exists == Some(true), "a WAL that opens should be reported as existing");
     exists == Some(true) || snapshots.is_some()
 }
 
@@ -202,10 +202,10 @@ const SNAP_DIR: &str = "/snap";
 
 fn snap_corpus() -> Vec<Vec<u8>> {
     let disk = disk();
-    disk.create_dir_all(Path::new(SNAP_DIR), 0o700).expect("room");
+    disk.create_dir_all(Path::new(SNAP_DIR), 0o700).expect("failed to create the snap directory");
     let snapshotter = wal::snap::Snapshotter::new(disk.clone(), Path::new(SNAP_DIR));
-    snapshotter.save(&snapshot()).expect("room");
-    let name = snapshotter.list().expect("a folder").pop().expect("just saved");
+    snapshotter.save(&snapshot()).expect("failed to save the raft snapshot");
+    let name = snapshotter.list().expect("failed to list the snap directory").pop().expect("the saved raft snapshot should be listed");
     vec![read(&disk, &PathBuf::from(SNAP_DIR).join(name))]
 }
 
@@ -231,30 +231,30 @@ fn page_options() -> bolt::Options {
     bolt::Options { page_size: Some(1024), cache_bytes: 64 << 10, ..bolt::Options::default() }
 }
 
-/// A small file with branches, leaves, an overflow page and free pages.
+/// Returns a small database file with branch, leaf, overflow and free pages.
 fn page_corpus() -> Vec<Vec<u8>> {
     let disk = disk();
-    disk.create_dir_all(Path::new("/db"), 0o700).expect("room");
-    let db = bolt::Db::open(disk.clone(), Path::new(DB), page_options()).expect("a new file");
-    let mut tx = db.begin().expect("a new file");
+    disk.create_dir_all(Path::new("/db"), 0o700).expect("failed to create the database directory");
+    let db = bolt::Db::open(disk.clone(), Path::new(DB), page_options()).expect("failed to create the database");
+    let mut tx = db.begin().expect("failed to begin a write transaction");
     for bucket in ["key", "meta"] {
-        tx.create_bucket(bucket.as_bytes()).expect("room");
+        tx.create_bucket(bucket.as_bytes()).expect("failed to create a bucket");
         for n in 0..80u32 {
             let value = vec![b'v'; if n == 40 { 3000 } else { 40 }];
-            tx.put(bucket.as_bytes(), n.to_be_bytes().to_vec().into(), value.into(), Fill::Append).expect("room");
+            tx.put(bucket.as_bytes(), n.to_be_bytes().to_vec().into(), value.into(), Fill::Append).expect("failed to put a key");
         }
     }
-    tx.commit().expect("room");
-    let mut tx = db.begin().expect("a good file");
+    tx.commit().expect("failed to commit");
+    let mut tx = db.begin().expect("failed to begin a write transaction");
     for n in 0..30u32 {
-        tx.delete(b"key", &n.to_be_bytes()).expect("a good file");
+        tx.delete(b"key", &n.to_be_bytes()).expect("failed to delete a key");
     }
-    tx.commit().expect("room");
+    tx.commit().expect("failed to commit");
     drop(db);
     vec![read(&disk, Path::new(DB))]
 }
 
-/// Opened, checked, read through, written to; then what was written is there.
+/// Opens, checks, scans and modifies the input as a database file. A file that passes the check must be writable and remain valid.
 fn page_store(input: &[u8]) -> bool {
     let disk = disk();
     write(&disk, Path::new(DB), input);
@@ -265,18 +265,18 @@ fn page_store(input: &[u8]) -> bool {
         drop(view.last(&bucket));
         drop(view.get(&bucket, b"\0\0\0\x07"));
         if let Ok(range) = view.range(&bucket, std::ops::Bound::Unbounded, std::ops::Bound::Unbounded) {
-            // A cycle of pages must end in an error, not in an endless walk.
+            // A cycle in the page tree must cause an error instead of an infinite loop.
             let pairs = range.take_while(Result::is_ok).take(100_000).count();
-            assert!(pairs < 100_000, "an endless walk");
+            assert!(pairs < 100_000, "bucket iteration did not terminate");
         }
     }
     drop(view);
     let written = named(rewrite(&db)).is_some();
-    assert!(written || !sound, "a file that passes the check can be written");
+    assert!(written || !sound, "a file that passes the consistency check should be writable");
     if sound {
-        db.check().expect("a sound file stays sound");
+        db.check().expect("a valid database should remain valid after a write");
         drop(db);
-        bolt::Db::open(disk, Path::new(DB), page_options()).expect("a sound file opens again");
+        bolt::Db::open(disk, Path::new(DB), page_options()).expect("a valid database should reopen after a write");
     }
     sound
 }
@@ -294,13 +294,13 @@ fn rewrite(db: &bolt::Db) -> Result<(), bolt::Error> {
     tx.commit()
 }
 
-/// The same for a file of pages of 4096 bytes.
+/// Recomputes the checksums of both meta pages in a database file with 4096-byte pages.
 pub fn mend_metas(input: &mut [u8]) {
     mend_meta(input, 0);
     mend_meta(input, 4096);
 }
 
-/// FNV-1a over the first 56 bytes of a meta (bbolt's checksum).
+/// Recomputes the checksum of the meta page at byte offset `page`. bbolt uses FNV-1a over the first 56 bytes of the meta struct.
 fn mend_meta(file: &mut [u8], page: usize) {
     let Some(meta) = file.get_mut(page + 16..page + 80) else { return };
     let sum =

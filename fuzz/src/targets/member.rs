@@ -1,4 +1,4 @@
-//! Whole members: what clients ask, what peers say, what a data directory holds.
+//! Fuzzes a complete member with client requests, raft messages and data directory contents.
 
 use super::apply::{first_put, populated, requests};
 use super::peers::{append, snapshot};
@@ -19,7 +19,7 @@ use store::watch::{Effect, Hub, Input, StreamId};
 
 type Alive = (Member<u32>, LogWriter);
 
-/// Lets the member work, and readers with it. Answers how many calls were answered.
+/// Ticks and steps the member, and runs the reads and flushes that it requests. Returns the number of completed calls.
 fn work((member, log): &mut Alive, now_ms: u64) -> Result<usize, String> {
     member.tick(now_ms);
     member.turn_with(log).map_err(|e| e.to_string())?;
@@ -65,7 +65,7 @@ pub const REQUESTS: Target = Target {
     ..EMPTY
 };
 
-/// A call: which of the methods, and its request.
+/// A fuzzed RPC: an index into the method table and the encoded request.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Call {
     #[prost(uint32, tag = "1")]
@@ -78,7 +78,7 @@ fn bytes(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }
 
-/// A request of every method; where a member has to exist, it does not.
+/// Returns one request for every RPC method. Requests that remove, promote or transfer leadership to a member use an unknown ID.
 fn call_corpus() -> Vec<Vec<u8>> {
     let mut corpus = Vec::new();
     for (n, path) in (0..).zip(methods()) {
@@ -128,24 +128,24 @@ fn transaction(range: pb::RangeRequest, put: pb::PutRequest) -> pb::TxnRequest {
     }
 }
 
-/// A member that leads, with a key and a lease.
+/// Boots a single member, waits until it is the leader, and creates a key and a lease.
 fn leading() -> Alive {
     let disk = disk();
-    let mut alive = boot(&disk, 1, false).expect("a new member");
+    let mut alive = boot(&disk, 1, false).expect("failed to boot a new member");
     let put = pb::PutRequest { key: bytes("k"), value: bytes("v"), ..Default::default() };
     let mut now_ms = 0;
     while alive.0.leader() == 0 {
         now_ms += 100;
-        work(&mut alive, now_ms).expect("the disk has room");
-        assert!(now_ms < 60_000, "a member alone leads");
+        work(&mut alive, now_ms).expect("failed to step the member");
+        assert!(now_ms < 60_000, "a single member should elect itself");
     }
     alive.0.call(now_ms, 1, Request::Put(put));
     alive.0.call(now_ms, 2, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 60, id: 5 }));
-    work(&mut alive, now_ms).expect("the disk has room");
+    work(&mut alive, now_ms).expect("failed to step the member");
     alive
 }
 
-/// Called twice on a member that leads, which goes on to serve.
+/// Sends the input request twice to a leader, followed by a put to see that it still works.
 fn calls(input: &[u8]) -> bool {
     let Ok(call) = Call::decode(input) else { return false };
     let path = &methods()[call.method as usize % methods().len()];
@@ -182,7 +182,7 @@ pub const WATCHES: Target = Target {
     ..EMPTY
 };
 
-/// Requests of one stream.
+/// The sequence of requests on one watch stream.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Stream {
     #[prost(message, repeated, tag = "1")]
@@ -212,7 +212,7 @@ fn watch_corpus() -> Vec<Vec<u8>> {
     vec![Stream { requests }.encode_to_vec(), one.encode_to_vec()]
 }
 
-/// Asked of a hub that sees a put after each request; readers read what it wants read.
+/// Feeds the input requests to a watch hub, applying a put after each one and running the history reads that the hub requests.
 fn watches(input: &[u8]) -> bool {
     let Ok(stream) = Stream::decode(input) else { return false };
     let mut store = super::world::store();
@@ -229,7 +229,7 @@ fn watches(input: &[u8]) -> bool {
     hub.handle(Input::Open { stream: StreamId(1), now_ms: 0, jitter_ms: 0 }, &mut effects);
     for (index, request) in (1..).zip(stream.requests) {
         hub.handle(Input::Request { stream: StreamId(1), request, permitted: Ok(()) }, &mut effects);
-        store.apply(&super::world::entry(index, first_put())).expect("a put");
+        store.apply(&super::world::entry(index, first_put())).expect("failed to apply a put");
         let (applied, changes) = store.publish();
         hub.handle(Input::Published { revision: applied.revision(), term: 1, changes }, &mut effects);
         hub.handle(Input::Tick { now_ms: index * 500 }, &mut effects);
@@ -239,7 +239,7 @@ fn watches(input: &[u8]) -> bool {
 }
 
 fn settle(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effect>) {
-    // A read brings at most one more: far fewer rounds than this.
+    // Each history read triggers at most one more, so a correct hub needs far fewer rounds than this.
     for _ in 0..10_000 {
         let batch = std::mem::take(effects);
         if batch.is_empty() {
@@ -248,7 +248,7 @@ fn settle(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effect>) {
         for effect in batch {
             match effect {
                 Effect::ReadHistory { job } => {
-                    let read = job.run(applied).expect("history can be read");
+                    let read = job.run(applied).expect("failed to read the watch history");
                     hub.handle(Input::HistoryRead(read), effects);
                 }
                 Effect::Send { stream, .. } => hub.handle(Input::Credit { stream, n: 1 }, effects),
@@ -259,7 +259,7 @@ fn settle(hub: &mut Hub, applied: &store::Applied, effects: &mut Vec<Effect>) {
             }
         }
     }
-    panic!("the hub never rests");
+    panic!("the watch hub did not stop producing effects");
 }
 
 // ---- peers -----------------------------------------------------------------------------------------------------
@@ -273,7 +273,7 @@ pub const STEPS: Target = Target {
     ..EMPTY
 };
 
-/// What peers say, one after the other.
+/// A sequence of encoded raft messages from peers.
 #[derive(Clone, PartialEq, prost::Message)]
 struct Talk {
     #[prost(bytes = "bytes", repeated, tag = "1")]
@@ -288,7 +288,7 @@ fn put_at(index: u64) -> Entry {
     Entry { term: 3, ..super::world::entry(index, first_put()) }
 }
 
-/// Being led, voting, leading, receiving a database.
+/// Returns message sequences in which the member follows a leader, votes, becomes the leader, and receives a database snapshot.
 fn step_corpus() -> Vec<Vec<u8>> {
     use MessageType as T;
     let from = |kind, from, term| Message { kind, to: 1, from, term, ..Message::default() };
@@ -311,12 +311,12 @@ fn step_corpus() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Time passes between the messages.
+/// Delivers the input's raft messages to a member, advancing the clock between them.
 fn steps(input: &[u8]) -> bool {
     let Ok(talk) = Talk::decode(input) else { return false };
     let disk = disk();
-    let mut alive = boot(&disk, 3, false).expect("a new member");
-    // The transport stores an image before it hands its message on.
+    let mut alive = boot(&disk, 3, false).expect("failed to boot a new member");
+    // Write the database snapshot first, as the transport does before it delivers `MsgSnap`.
     let image = Path::new("/data/member/snap").join(server::member::image_name(requests().len() as u64 + 1));
     write(&disk, &image, populated());
     let mut now_ms = 100;
@@ -347,26 +347,26 @@ pub const BOOT: Target = Target {
 const DATABASE: &str = "/data/member/snap/db";
 const SEGMENT: &str = "/data/member/wal/0000000000000000-0000000000000000.wal";
 
-/// What a stopped member leaves.
+/// The files in the data directory of a stopped member.
 struct Directory {
     database: Vec<u8>,
     snaps: Vec<(PathBuf, Vec<u8>)>,
-    /// Without the room behind it.
+    /// The WAL segment, without its trailing preallocated space.
     log: Vec<u8>,
 }
 
 fn directory() -> &'static Directory {
     static FILES: LazyLock<Directory> = LazyLock::new(|| {
         let disk = disk();
-        let mut alive = boot(&disk, 3, false).expect("a new member");
+        let mut alive = boot(&disk, 3, false).expect("failed to boot a new member");
         let lead = append(3, vec![put_at(4), put_at(5)]);
         let lead = Message { log_term: 1, commit: 5, ..lead };
         for now_ms in [100, 200] {
             alive.0.receive(lead.clone());
-            work(&mut alive, now_ms).expect("room");
+            work(&mut alive, now_ms).expect("failed to step the member");
         }
         let (member, log) = alive;
-        member.stop(log, &mut Vec::new()).expect("room");
+        member.stop(log, &mut Vec::new()).expect("failed to stop the member");
         let mut log = read(&disk, Path::new(SEGMENT));
         log.truncate(log.iter().rposition(|b| *b != 0).map_or(0, |at| at + 1).next_multiple_of(8));
         Directory { database: read(&disk, Path::new(DATABASE)), snaps: snaps(&disk), log }
@@ -376,12 +376,12 @@ fn directory() -> &'static Directory {
 
 fn snaps(disk: &SharedDisk) -> Vec<(PathBuf, Vec<u8>)> {
     let folder = Path::new("/data/member/snap");
-    let names = disk.read_dir(folder).expect("a folder");
+    let names = disk.read_dir(folder).expect("failed to list the snap directory");
     let names = names.into_iter().filter(|name| name.ends_with(".snap"));
     names.map(|name| folder.join(name)).map(|path| (path.clone(), read(disk, &path))).collect()
 }
 
-/// A start on this log, with the database and without, alone and not; who comes up works, stops, and comes up again.
+/// Boots a member from the input WAL: with a database, with a database and `--force-new-cluster`, and without a database. A member that runs and stops cleanly must be able to boot again.
 fn booted(input: &[u8]) -> bool {
     let mut understood = false;
     for (database, force) in [(true, false), (true, true), (false, false)] {
@@ -399,7 +399,7 @@ fn booted(input: &[u8]) -> bool {
             continue;
         }
         understood = true;
-        boot(&disk, 3, false).map(drop).expect("who stopped well comes up again");
+        boot(&disk, 3, false).map(drop).expect("a member that stopped cleanly should boot again");
     }
     understood
 }

@@ -1,5 +1,4 @@
-//! The targets, by what they read. Files stand on the simulated disk, members live in simulated time, connections are in
-//! memory.
+//! The fuzz targets, grouped by kind of input. They use a simulated disk, simulated time and in-memory connections.
 
 mod answers;
 mod apply;
@@ -15,7 +14,7 @@ mod world;
 
 use crate::{Shape, Target};
 
-/// Every target.
+/// All fuzz targets.
 pub static TARGETS: &[Target] = &[
     text::NUMBERS,
     text::DURATIONS,
@@ -71,21 +70,21 @@ pub static TARGETS: &[Target] = &[
     member::BOOT,
 ];
 
-/// For `..EMPTY` in the table's rows.
+/// Default field values for target definitions, used with struct update syntax.
 const EMPTY: Target =
     Target { name: "", covers: &[], shape: Shape::Bytes, corpus: Vec::new, mend: None, run: |_| true };
 
-/// Texts as inputs.
+/// Converts strings into corpus inputs.
 fn texts(texts: &[&str]) -> Vec<Vec<u8>> {
     texts.iter().map(|text| text.as_bytes().to_vec()).collect()
 }
 
-/// Every refusal says why.
+/// Like `Result::ok`, but asserts that an error has a non-empty message.
 fn named<T, E: std::fmt::Display>(outcome: Result<T, E>) -> Option<T> {
     match outcome {
         Ok(value) => Some(value),
         Err(e) => {
-            assert!(!e.to_string().trim().is_empty(), "an error without a text");
+            assert!(!e.to_string().trim().is_empty(), "error has an empty message");
             None
         }
     }

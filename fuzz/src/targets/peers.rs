@@ -1,4 +1,4 @@
-//! What peers say: streams, snapshots, requests and answers of the peer port.
+//! Fuzzes the peer protocol: raft message streams, snapshot transfers, and peer HTTP requests and responses.
 
 use super::world::entry;
 use super::{EMPTY, texts};
@@ -72,7 +72,7 @@ pub const ENDPOINT_BODIES: Target = Target {
     ..EMPTY
 };
 
-/// What is understood is written as it would be read.
+/// Parses the input as each JSON body of the peer API, and checks that accepted values survive a round trip.
 fn endpoint_bodies(input: &[u8]) -> bool {
     let members = peer::members(input);
     if let Some((members, text)) = &members {
@@ -93,7 +93,7 @@ fn endpoint_bodies(input: &[u8]) -> bool {
     members.is_some() || hash.is_some() || request.is_some() || clock.is_some()
 }
 
-/// Behind the byte that says how the rest is cut: big-endian lengths before each message; the last one is made to fit.
+/// Clamps the big-endian length prefix of the last message to the end of the input. Skips the first byte, which selects the chunk size.
 fn mend_lengths(input: &mut [u8]) {
     let mut at = 1;
     while let Some(Ok(length)) = input.get(at..at + 8).map(<[u8; 8]>::try_from) {
@@ -113,7 +113,7 @@ pub fn snapshot() -> Snapshot {
     Snapshot { data: Bytes::from_static(b"{}"), metadata }
 }
 
-/// Entries, states, messages, conf changes as they come from files and peers.
+/// Returns an encoded raft entry, hard state, snapshot, message and configuration change.
 pub fn raft_corpus() -> Vec<Vec<u8>> {
     let change = ConfChange { id: 1, kind: ConfChangeKind::AddNode, node_id: 7, context: Bytes::from_static(b"{}") };
     let message = Message {
@@ -134,7 +134,7 @@ pub fn raft_corpus() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Every decoder of raft's types on the same bytes; what is understood must survive a round trip.
+/// Decodes the input as each raft type, and checks that accepted values survive a round trip.
 fn raft_types(input: &[u8]) -> bool {
     let bytes = Bytes::copy_from_slice(input);
     let entry = Entry::decode(bytes.clone()).ok();
@@ -161,7 +161,7 @@ fn raft_types(input: &[u8]) -> bool {
     entry.is_some() || state.is_some() || snapshot.is_some() || message.is_some() || change.is_some() || second
 }
 
-/// The first byte says in which chunks the rest arrives.
+/// Splits the rest of the input into chunks whose size is given by its first byte.
 fn chunks(input: &[u8]) -> impl Iterator<Item = Bytes> {
     let (size, rest) = input.split_first().map_or((1, &[][..]), |(size, rest)| (usize::from(*size).max(1), rest));
     rest.chunks(size).map(Bytes::copy_from_slice)
@@ -189,7 +189,7 @@ fn peer_message_corpus() -> Vec<Vec<u8>> {
     vec![chunked(1, &buffer), chunked(200, &buffer)]
 }
 
-/// What is understood must survive a round trip.
+/// Decodes the input as a peer message stream, and checks that accepted messages survive a round trip.
 fn peer_messages(input: &[u8]) -> bool {
     let mut decoder = codec::MessageDecoder::stream();
     let mut understood = false;
@@ -218,7 +218,7 @@ fn again(message: &Message) {
     assert_eq!(decoder.next(), Ok(Some(codec::Frame::Message(message.clone()))));
 }
 
-/// All frames of the msgapp stream.
+/// Returns a msgapp stream that contains every frame type.
 fn peer_append_corpus() -> Vec<Vec<u8>> {
     let mut buffer = BytesMut::new();
     let mut encoder = codec::AppEncoder::default();
@@ -229,7 +229,7 @@ fn peer_append_corpus() -> Vec<Vec<u8>> {
     vec![chunked(1, &buffer), chunked(200, &buffer)]
 }
 
-/// What is understood must survive a round trip through a new connection.
+/// Decodes the input as a msgapp stream, and checks that its entries survive a round trip through a new encoder and decoder.
 fn peer_appends(input: &[u8]) -> bool {
     let mut understood = false;
     let mut decoder = codec::AppDecoder::new(1, 2);
@@ -245,7 +245,7 @@ fn peer_appends(input: &[u8]) -> bool {
                     encoder.put(&mut buffer, &message);
                     mirror.push(buffer.freeze());
                     let frame = mirror.next();
-                    // Other fields than an append's are left out where entries go alone.
+                    // Compare only the entries, because the compact entries-only frame omits the other fields.
                     assert!(matches!(&frame, Ok(Some(codec::Frame::Message(m))) if m.entries == message.entries));
                 }
                 Ok(Some(codec::Frame::LinkHeartbeat)) => {}
@@ -265,7 +265,7 @@ fn peer_snapshot_corpus() -> Vec<Vec<u8>> {
     vec![chunked(1, &buffer), chunked(200, &buffer)]
 }
 
-/// The message before an image, and then all the rest.
+/// Decodes the raft message that precedes a database snapshot, and takes the remaining bytes.
 fn peer_snapshots(input: &[u8]) -> bool {
     let mut decoder = codec::MessageDecoder::snapshot();
     for chunk in chunks(input) {

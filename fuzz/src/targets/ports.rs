@@ -1,5 +1,4 @@
-//! Whole connections in memory: the client port's HTTP/2 and HTTP/1, the peer port's HTTP/1, and what peers answer to what
-//! this member asks.
+//! Fuzzes entire in-memory connections: HTTP/2 and HTTP/1 on the client port, HTTP/1 on the peer port, and peers' responses to this member's requests.
 
 use super::{EMPTY, named};
 use crate::{Shape, Target};
@@ -23,29 +22,28 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Bytes that a connection holds on their way.
+/// Buffer size of an in-memory connection, in bytes.
 const PIPE_BYTES: usize = 1 << 20;
-/// How long an answer may take. Nobody waits for anything here but for the end of what was sent.
+/// Timeout for a whole exchange. The stub members never block, so reaching it indicates a hang.
 const PATIENCE: Duration = Duration::from_secs(30);
-/// After it a client that says no more hangs up.
+/// How long the fuzzing client waits after sending its input before it closes its write side.
 const PAUSE: Duration = Duration::from_millis(3);
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 fn runtime() -> &'static Runtime {
     static RUNTIME: LazyLock<Runtime> =
-        LazyLock::new(|| Builder::new_current_thread().enable_all().build().expect("a thread"));
+        LazyLock::new(|| Builder::new_current_thread().enable_all().build().expect("failed to build the Tokio runtime"));
     &RUNTIME
 }
 
-/// Inputs that are answered, however long that takes.
+/// The valid corpus inputs, for which the client always waits for a response before closing.
 type WellAsked = LazyLock<BTreeSet<Vec<u8>>>;
 
-/// Says all of it; answers what was said back until the other side has ended, or has nothing more to say to somebody who
-/// does not go on.
+/// Sends `bytes` and returns everything received until the server closes the connection. Closes the write side after `CLOSE_DELAY`, so that the server does not wait for more input.
 async fn said(mut line: DuplexStream, bytes: &[u8], well_asked: &WellAsked) -> Vec<u8> {
     let mut answer = Vec::new();
     let exchange = async {
-        // The other side may have had enough before.
+        // Ignore write errors, because the server may close the connection early.
         let _ = line.write_all(bytes).await;
         if well_asked.contains(bytes) {
             let _ = line.read_buf(&mut answer).await;
@@ -55,13 +53,13 @@ async fn said(mut line: DuplexStream, bytes: &[u8], well_asked: &WellAsked) -> V
             let _ = line.read_to_end(&mut answer).await;
         }
     };
-    tokio::time::timeout(PATIENCE, exchange).await.expect("a connection whose client is gone ends");
+    tokio::time::timeout(PATIENCE, exchange).await.expect("the server should close the connection after the client does");
     answer
 }
 
 // ---- the client port -------------------------------------------------------------------------------------------
 
-/// A member that knows nothing and answers at once.
+/// A stateless stub member that fails requests immediately.
 struct Nobody {
     yes: watch::Sender<bool>,
 }
@@ -145,13 +143,13 @@ fn nobody() -> Arc<Nobody> {
     Arc::new(Nobody { yes: watch::channel(true).0 })
 }
 
-/// `/service/method` of every method, in the order of the table.
+/// Returns the `/service/method` path of every RPC, in method table order.
 pub fn methods() -> &'static [String] {
     static METHODS: LazyLock<Vec<String>> = LazyLock::new(decoders::methods::<Nobody>);
     &METHODS
 }
 
-/// What a method makes of these bytes.
+/// Decodes `bytes` as a request to `method`. Returns `None` if they are rejected.
 pub fn decode(method: &str, bytes: Bytes) -> Option<decoders::Decoded> {
     static MEMBER: LazyLock<Arc<Nobody>> = LazyLock::new(nobody);
     named(decoders::request(&MEMBER, method, bytes))
@@ -162,7 +160,7 @@ pub const GRPC_MESSAGES: Target = Target {
     covers: &["rpc/messages.rs::split", "rpc/gzip.rs::inflate", "rpc/frames.rs::parse"],
     corpus: || {
         let message = |packed: u8, bytes: &[u8]| {
-            let length = u32::try_from(bytes.len()).expect("short").to_be_bytes();
+            let length = u32::try_from(bytes.len()).expect("message length should fit in u32").to_be_bytes();
             [&[packed], &length[..], bytes].concat()
         };
         let two = [message(0, b"first"), message(0, &[7; 300])].concat();
@@ -175,11 +173,11 @@ pub const GRPC_MESSAGES: Target = Target {
 
 fn gzip(plain: &[u8]) -> Vec<u8> {
     let mut zip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
-    zip.write_all(plain).expect("memory");
-    zip.finish().expect("memory")
+    zip.write_all(plain).expect("writing to a Vec cannot fail");
+    zip.finish().expect("writing to a Vec cannot fail")
 }
 
-/// The first byte says in which pieces the rest arrives; that must change nothing.
+/// Decodes gRPC messages and checks that the result does not depend on the chunk size, which the first input byte selects.
 fn grpc_messages(input: &[u8]) -> bool {
     let (piece, body) = input.split_first().map_or((1, &[][..]), |(piece, body)| (usize::from(*piece), body));
     let text = |outcome: Result<Vec<Bytes>, tonic::Status>| outcome.map_err(|status| status.to_string());
@@ -279,18 +277,18 @@ pub const GATEWAY_JSON: Target = Target {
     ..EMPTY
 };
 
-/// What is understood means the same when it is written and read again; where values end does not depend on how they come.
+/// Checks that accepted JSON requests survive a round trip, and that splitting a stream into JSON values does not depend on the chunk size.
 fn gateway_json(input: &[u8]) -> bool {
     assert_eq!(decoders::json_values(input, 1), decoders::json_values(input, usize::MAX));
     let mut understood = false;
     for path in methods() {
         let Some(message) = named(decoders::json_request(path, input)) else { continue };
         understood = true;
-        let json = named(decoders::json_of_request(path, &message)).expect("a message has its JSON");
-        let again = named(decoders::json_request(path, &json)).expect("its own JSON is understood");
+        let json = named(decoders::json_of_request(path, &message)).expect("a decoded request should encode as JSON");
+        let again = named(decoders::json_request(path, &json)).expect("the gateway should accept its own JSON");
         assert_eq!(again, message, "{path}");
     }
-    // A stream's values are read one by one.
+    // An input with several JSON values counts as accepted, because streaming calls decode them one at a time.
     understood || decoders::json_values(input, usize::MAX).len() > 1
 }
 
@@ -372,11 +370,11 @@ const SETTINGS: u8 = 4;
 const PING: u8 = 6;
 
 fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(payload.len()).expect("short").to_be_bytes();
+    let length = u32::try_from(payload.len()).expect("frame length should fit in u32").to_be_bytes();
     [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
 }
 
-/// Fields, each as a literal that enters no table.
+/// Encodes the headers of a gRPC request as HPACK literals without indexing.
 fn fields(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     let first = [
         (":method", "POST"),
@@ -390,14 +388,14 @@ fn fields(path: &str, more: &[(&str, &str)]) -> Vec<u8> {
     for (name, value) in first.iter().chain(more) {
         block.push(0);
         for text in [name, value] {
-            block.push(u8::try_from(text.len()).ok().filter(|len| *len < 127).expect("a short field"));
+            block.push(u8::try_from(text.len()).ok().filter(|len| *len < 127).expect("header name and value should be shorter than 127 bytes"));
             block.extend_from_slice(text.as_bytes());
         }
     }
     block
 }
 
-/// Every method called once on a connection of its own, with fields that mean something; and HTTP/1.
+/// Returns one HTTP/2 connection per RPC method, with the metadata that the server interprets, plus some HTTP/1 requests.
 fn connection_corpus() -> Vec<Vec<u8>> {
     let more = [("grpc-timeout", "5S"), ("hasleader", "true"), ("token", "t"), ("client-api-version", "3.7")];
     let request = [0, 0, 0, 0, 4, 0x0a, 2, b'k', b'k'];
@@ -424,7 +422,7 @@ fn connection_corpus() -> Vec<Vec<u8>> {
     corpus
 }
 
-/// The last frame is made as long as what is left.
+/// Clamps the length of the last HTTP/2 frame to the end of the input.
 fn mend_frames(input: &mut [u8]) {
     let mut at = PREFACE.len();
     while let Some([a, b, c, ..]) = input.get(at..at + 9) {
@@ -439,7 +437,7 @@ fn mend_frames(input: &mut [u8]) {
     }
 }
 
-/// Answered with something, or refused by closing.
+/// Sends the input to the client port. Returns whether the server responded instead of only closing the connection.
 fn grpc_connection(input: &[u8]) -> bool {
     let limits = Limits {
         max_request_bytes: MESSAGE_BYTES_MAX,
@@ -447,7 +445,7 @@ fn grpc_connection(input: &[u8]) -> bool {
         keepalive_min_time: Duration::from_millis(1),
         keepalive_interval: Duration::ZERO,
         keepalive_timeout: Duration::ZERO,
-        // All of them: what is said of them is made from what came.
+        // Log every call as slow, because the log message is built from the untrusted request.
         slow_call: Duration::ZERO,
         election_timeout: Duration::from_secs(1),
     };
@@ -456,13 +454,13 @@ fn grpc_connection(input: &[u8]) -> bool {
         let served = tokio::spawn(decoders::serve_one(theirs, nobody(), limits));
         static WELL_ASKED: WellAsked = LazyLock::new(|| connection_corpus().into_iter().collect());
         let answer = said(ours, input, &WELL_ASKED).await;
-        // How it ended is the client's doing.
-        drop(served.await.expect("serving does not panic"));
+        // Ignore connection errors, because invalid input is expected to cause them.
+        drop(served.await.expect("the connection task panicked"));
         answer.starts_with(b"HTTP/1.1") || has_fields(&answer)
     })
 }
 
-/// Whether some call was answered.
+/// Returns whether the server's output contains an HTTP/2 HEADERS frame, which means that it responded to a call.
 fn has_fields(mut answer: &[u8]) -> bool {
     while let Some(([a, b, c, kind, ..], rest)) = answer.split_first_chunk::<9>() {
         let length = usize::from(*a) << 16 | usize::from(*b) << 8 | usize::from(*c);
@@ -476,7 +474,7 @@ fn has_fields(mut answer: &[u8]) -> bool {
 
 // ---- the peer port ---------------------------------------------------------------------------------------------
 
-/// A member to whom nothing that peers say makes a difference.
+/// A stub member that ignores raft messages and returns fixed responses to peer requests.
 struct Deaf;
 
 fn told<T>(value: T) -> Awaited<T> {
@@ -555,12 +553,12 @@ impl ImageSink for Nowhere {
     fn abandon(self: Box<Self>) {}
 }
 
-/// Nobody can be reached: senders whose messages name URLs are not dialled.
+/// A connector that always fails, so that URLs in fuzzed requests are never dialed.
 struct Island;
 
 impl Connector for Island {
     fn connect(&self, _: &Url) -> Connecting {
-        Box::pin(std::future::ready(Err(io::Error::other("an island"))))
+        Box::pin(std::future::ready(Err(io::Error::other("dialing is disabled while fuzzing"))))
     }
 }
 
@@ -609,7 +607,7 @@ fn http_request(line: &str, body: &[u8]) -> Vec<u8> {
     [head.as_bytes(), body].concat()
 }
 
-/// Every endpoint, well asked.
+/// Returns a valid request for every peer endpoint.
 fn request_corpus() -> Vec<Vec<u8>> {
     let heartbeat =
         Message { kind: api::raft::MessageType::MsgHeartbeat, to: 1, from: 2, term: 3, ..Message::default() };
@@ -649,7 +647,7 @@ fn requests(input: &[u8]) -> bool {
             snapshot_rate: u64::MAX,
             timeouts: Timeouts::default(),
         };
-        Transport::start(config, Arc::new(Deaf)).expect("a thread")
+        Transport::start(config, Arc::new(Deaf)).expect("failed to start the peer transport")
     });
     let answer = runtime().block_on(async {
         let (ours, theirs) = tokio::io::duplex(PIPE_BYTES);
@@ -657,13 +655,13 @@ fn requests(input: &[u8]) -> bool {
         static WELL_ASKED: WellAsked = LazyLock::new(|| request_corpus().into_iter().collect());
         said(ours, input, &WELL_ASKED).await
     });
-    assert!(answer.is_empty() || answer.starts_with(b"HTTP/1."), "an answer is HTTP");
+    assert!(answer.is_empty() || answer.starts_with(b"HTTP/1."), "the response should start with an HTTP/1 status line");
     !answer.is_empty()
 }
 
-// ---- what peers answer -----------------------------------------------------------------------------------------
+// ---- peer responses --------------------------------------------------------------------------------------------
 
-/// Connections to somebody who says these bytes, whatever is asked.
+/// A connector whose connections respond to any request with the same bytes.
 struct Parrot(Bytes);
 
 impl Connector for Parrot {
@@ -671,7 +669,7 @@ impl Connector for Parrot {
         let bytes = self.0.clone();
         let (ours, mut theirs) = tokio::io::duplex(PIPE_BYTES);
         tokio::spawn(async move {
-            // Not before something was asked: an answer that comes first is none.
+            // Wait for the request, because the HTTP client rejects a response that arrives before it.
             let mut asked = [0; 16];
             let _ = theirs.read(&mut asked).await;
             let _ = theirs.write_all(&bytes).await;
@@ -730,10 +728,10 @@ fn answer_corpus() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Everything that is asked of peers, answered by the same bytes.
+/// Sends every kind of peer request and uses the input as the response to each.
 fn answers(input: &[u8]) -> bool {
     let asker = Asker::new(Arc::new(Parrot(Bytes::copy_from_slice(input))), PATIENCE, PATIENCE);
-    let url = Url::parse("http://a:1").expect("a URL");
+    let url = Url::parse("http://a:1").expect("test URL should be valid");
     runtime().block_on(async {
         let understood = [
             named(rpc::peer::members(&asker, &url).await).is_some(),

@@ -1,4 +1,4 @@
-//! What an operator, a name server or a registry says.
+//! Fuzzes configuration input: flags, files, URLs, certificates, JWTs, DNS responses and discovery records.
 
 use super::{EMPTY, named, texts};
 use crate::{Shape, Target};
@@ -42,11 +42,11 @@ pub const COMMAND_LINE: Target = Target {
     ..EMPTY
 };
 
-/// Words of a command line, one a line; the same as variables.
+/// Parses the input, one argument per line, both as a command line and as the equivalent environment variables.
 fn command_line(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input);
     let words: Vec<String> = text.lines().map(str::to_owned).collect();
-    // A file of that name is not this target's.
+    // Skip `--config-file`, which would read a real file and has its own fuzz target.
     if words.iter().any(|w| w.contains("config-file")) {
         return false;
     }
@@ -55,13 +55,13 @@ fn command_line(input: &[u8]) -> bool {
     let loaded = [config::load(&words, &[]), config::load(&[], &env)].map(|asked| match asked {
         Asked::Run(loaded) => {
             let members = named(config::initial_members(&loaded.config));
-            // Members of other hosts, and features that are not there yet, may be refused.
+            // Validation may fail, for example for members on other hosts or for unimplemented features.
             named(config::validate(&loaded.config, &mut Vec::new()));
             members.is_some()
         }
         _ => false,
     });
-    // A variable that names no flag is none of ours: it is the words that must all be known.
+    // Only the command line decides acceptance, because unknown environment variables are ignored.
     loaded[0]
 }
 
@@ -225,7 +225,7 @@ fn urls(input: &[u8]) -> bool {
     ours.is_some() || list.is_some() || pairs.is_some() || restored.is_some()
 }
 
-/// `_etcd-server._tcp.a. SRV`, id 7.
+/// A DNS query with ID 7 for the SRV records of `_etcd-server._tcp.a.`.
 const DNS_QUESTION: &[u8] = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0\x0c_etcd-server\x04_tcp\x01a\0\0\x21\0\x01";
 
 pub const DNS_ANSWERS: Target = Target {
@@ -235,13 +235,13 @@ pub const DNS_ANSWERS: Target = Target {
     mend: Some(mend_question),
     run: |input| {
         let count = count_records(input, DNS_QUESTION, 7);
-        assert!(count.unwrap_or(0) <= input.len() / 12, "each record takes some bytes");
+        assert!(count.unwrap_or(0) <= input.len() / 12, "each DNS record should take at least 12 bytes of input");
         count.is_some()
     },
     ..EMPTY
 };
 
-/// The answer is to the question again.
+/// Restores the ID, response flag and question, so that the mutated DNS response still matches the query.
 fn mend_question(input: &mut Vec<u8>) {
     let own = DNS_QUESTION.len();
     input.resize(input.len().max(own), 0);
@@ -251,14 +251,14 @@ fn mend_question(input: &mut Vec<u8>) {
     input[12..own].copy_from_slice(&DNS_QUESTION[12..]);
 }
 
-/// An answer with two records, their names shortened or not; two without.
+/// Returns a DNS response with two SRV records, one with a compressed name, and two responses without records.
 fn dns_corpus() -> Vec<Vec<u8>> {
     let head = |flags: [u8; 2], answers: u8| {
         [&[0, 7], &flags[..], &[0, 1, 0, answers, 0, 0, 0, 0], &DNS_QUESTION[12..]].concat()
     };
     let record = |target: &[u8]| {
         let data = [&[0, 1, 0, 0, 9, 0x4c], target].concat();
-        let length = u16::try_from(data.len()).expect("short").to_be_bytes();
+        let length = u16::try_from(data.len()).expect("record length should fit in u16").to_be_bytes();
         [&[0xc0, 12, 0, 33, 0, 1, 0, 0, 0, 60], &length[..], &data].concat()
     };
     let two = [head([0x84, 0x80], 2), record(b"\x02n1\x01a\0"), record(b"\x02n2\xc0\x1e")].concat();
@@ -323,7 +323,7 @@ pub const RESOLV_CONF: Target = Target {
     ..EMPTY
 };
 
-/// What endpoints' keys hold, those of other proxies too, and addresses of flags and of what DNS names.
+/// Fuzzes endpoint records stored in etcd, including those that proxies register, and addresses from flags or DNS.
 pub const PROXIES: Target = Target {
     name: "proxies",
     covers: &["client/naming.rs::parse", "etcd/proxy/cluster.rs::proxy"],
@@ -356,7 +356,7 @@ pub const PROXIES: Target = Target {
         let endpoint = client::naming::Endpoint::parse(input);
         if let Some(endpoint) = &endpoint {
             let again = client::naming::Endpoint::parse(endpoint.encode().as_bytes());
-            // Written anew, `<` and control characters take six bytes: what is too long then is refused when it is written.
+            // Re-encoding escapes `<` and control characters as six bytes each. A value that then exceeds the size limit is rejected on write and need not round-trip.
             let is_long = endpoint.encode().len() > client::naming::VALUE_BYTES_MAX;
             assert!(is_long || again.is_some_and(|again| again.addr == endpoint.addr), "{endpoint:?}");
         }
@@ -386,7 +386,7 @@ pub const DISCOVERY: Target = Target {
         };
         let members: Vec<_> = (0..).zip(lines).map(member).collect();
         let Some(text) = named(founders_of(size, "k0", &members)) else { return false };
-        assert!(config::named(&text).is_ok(), "founders that are told can be read: {text}");
+        assert!(config::named(&text).is_ok(), "the initial cluster returned by discovery should parse: {text}");
         true
     },
     ..EMPTY
@@ -410,12 +410,12 @@ fn token_corpus() -> Vec<Vec<u8>> {
     claims.iter().map(|claims| claims.to_vec()).chain([whole.into_bytes()]).collect()
 }
 
-/// Behind a `0` a token as a client sends it; behind anything else claims, which are signed first.
+/// Verifies a JWT. If the first input byte is `0`, the rest is the token. Otherwise the rest is a claim set, which is signed first.
 fn tokens(input: &[u8]) -> bool {
     let text = String::from_utf8_lossy(input.get(1..).unwrap_or_default());
     let token = if input.first() == Some(&b'0') { text.to_string() } else { signed_token(&text) };
     let user = token_user(&token, 1_700_000_000);
-    assert!(user.as_ref().is_none_or(|(name, _)| name.len() <= token.len()), "a name is a part of its token");
+    assert!(user.as_ref().is_none_or(|(name, _)| name.len() <= token.len()), "the user name should not be longer than its token");
     user.is_some()
 }
 

@@ -1,4 +1,4 @@
-//! Go's text forms, and versions.
+//! Fuzzes the parsers for Go's number, duration, quoted string and CSV syntax, and for version strings.
 
 use super::{EMPTY, named, texts};
 use crate::{Shape, Target};
@@ -55,10 +55,10 @@ pub const QUOTED: Target = Target {
     shape: Shape::Text(&["\\x", "\\u", "\\U", "\\", "\"", "`", "'", "\\777", "\\ud800", "\\U00110000", "\n", "é"]),
     corpus: || texts(&[r#""a\n\x01\u00e9\U0001F600\101\"""#, "`raw\\`", r#""""#, r#""\a\b\f\r\t\v\\""#]),
     run: |input| {
-        // Whatever is quoted is read back, be it text or bytes.
+        // Quoting and then unquoting must restore any input, even invalid UTF-8.
         assert_eq!(go::unquote(go::quote(input).as_bytes()).as_deref(), Some(input));
         let Some(bytes) = go::unquote(input) else { return false };
-        assert!(bytes.len() <= 2 * input.len(), "a text grows by no more than its escapes");
+        assert!(bytes.len() <= 2 * input.len(), "unquoting should at most double the length");
         true
     },
     ..EMPTY
@@ -71,7 +71,7 @@ pub const CSV: Target = Target {
     corpus: || texts(&["a,b", "\"a,b\",c", "\"a\"\"b\"", "http://a:1,http://b:2", "a,,b"]),
     run: |input| {
         let Some(parts) = named(go::split_csv(&String::from_utf8_lossy(input))) else { return false };
-        // Carriage returns before line ends are dropped, as in Go.
+        // Skip the round trip for carriage returns, because they are dropped before a newline, as in Go.
         if parts.is_empty() || parts.iter().any(|part| part.contains('\r')) {
             return true;
         }

@@ -1,4 +1,4 @@
-//! What etcdctl and etcdutl read: lines, words, snapshot files.
+//! Fuzzes the input of etcdctl and etcdutl: transaction scripts, command-line arguments, database files and WAL files.
 
 use super::apply::populated;
 use super::{EMPTY, named, texts, world};
@@ -50,7 +50,7 @@ pub const TXN_LINES: Target = Target {
     },
     run: |input| {
         let words = etcdctl::decoders::words(input);
-        assert!(words.iter().map(Vec::len).sum::<usize>() <= 2 * input.len(), "words are no longer than their line");
+        assert!(words.iter().map(Vec::len).sum::<usize>() <= 2 * input.len(), "split words should total at most twice the input length");
         let read = etcdctl::decoders::read_txn(&etcdctl::PROGRAM, &mut &input[..], |_| {}, Duration::ZERO);
         read.map_err(|exit| assert!(exit.error.is_some_and(|text| !text.is_empty()))).is_ok()
     },
@@ -83,7 +83,7 @@ pub const CTL_WORDS: Target = Target {
         "\u{e9}",
     ]),
     corpus: || {
-        // None of these talks to a server: such a command has its words read, and is then refused.
+        // None of these contacts a server. Commands that do have their arguments parsed, but then fail.
         texts(&[
             "version",
             "help",
@@ -98,8 +98,7 @@ pub const CTL_WORDS: Target = Target {
     ..EMPTY
 };
 
-/// Words, one a line, behind a certificate without a name: who would talk to a server is refused before anything is dialled.
-/// Commands that read standard input, or a password, are left out.
+/// Runs etcdctl with one argument per input line. An empty `--cert=` is prepended, so that commands fail before dialing a server. Commands that read stdin or a password are skipped.
 fn ctl_words(input: &[u8]) -> bool {
     let refused = OsString::from("--cert=");
     let given = input.split(|b| *b == b'\n').map(|word| OsString::from_vec(word.to_vec()));
@@ -116,7 +115,7 @@ fn ctl_words(input: &[u8]) -> bool {
     cobra::run(&etcdctl::PROGRAM, words) == 0
 }
 
-/// A folder in memory, gone with its owner.
+/// A temporary directory, on tmpfs if available, that is removed on drop.
 struct Folder(PathBuf);
 
 impl Folder {
@@ -126,7 +125,7 @@ impl Folder {
         let memory = Path::new("/dev/shm");
         let root = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
         let path = root.join(format!("oxetcd-fuzz-{}-{n}", std::process::id()));
-        std::fs::create_dir(&path).expect("a folder can be made");
+        std::fs::create_dir(&path).expect("failed to create a temporary directory");
         Folder(path)
     }
 
@@ -137,7 +136,7 @@ impl Folder {
 
 impl Drop for Folder {
     fn drop(&mut self) {
-        // A folder that stays is found by whoever looks.
+        // Ignore errors, because at worst some temporary files are left behind.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
@@ -151,12 +150,12 @@ pub const SNAPSHOT_FILE: Target = Target {
     ..EMPTY
 };
 
-/// The tool itself, on the file: status, hash, restore.
+/// Runs etcdutl's `snapshot status`, `hashkv` and `snapshot restore` on the input file.
 fn snapshot_file(input: &[u8]) -> bool {
     let folder = Folder::new();
     let file = folder.word("snapshot");
-    let mut handle = std::fs::File::create(&file).expect("memory has room");
-    handle.write_all(input).expect("memory has room");
+    let mut handle = std::fs::File::create(&file).expect("failed to create the snapshot file");
+    handle.write_all(input).expect("failed to write the snapshot file");
     drop(handle);
     let tool = |words: &[&str], more: &[OsString]| {
         let words = words.iter().map(OsString::from).chain(more.iter().cloned()).collect();
@@ -164,11 +163,11 @@ fn snapshot_file(input: &[u8]) -> bool {
     };
     let status = tool(&["snapshot", "status", "--write-out=json"], std::slice::from_ref(&file));
     let hash = tool(&["hashkv", "--write-out=fields"], std::slice::from_ref(&file));
-    assert!(status <= 4 && hash <= 4, "codes {status} and {hash}");
+    assert!(status <= 4 && hash <= 4, "unexpected exit code: snapshot status {status}, hashkv {hash}");
     status == 0 && hash == 0 && restored(&folder, file, tool)
 }
 
-/// What was restored can be looked at in turn.
+/// Restores the snapshot file and, on success, checks that `snapshot status` accepts the restored database.
 fn restored(folder: &Folder, file: OsString, tool: impl Fn(&[&str], &[OsString]) -> u8) -> bool {
     let target = folder.word("restored");
     let mut option = OsString::from("--data-dir=");
@@ -176,7 +175,7 @@ fn restored(folder: &Folder, file: OsString, tool: impl Fn(&[&str], &[OsString])
     let code = tool(&["snapshot", "restore", "--skip-hash-check"], &[option, file]);
     let database = Path::new(&target).join("member/snap/db");
     if code == 0 {
-        assert_eq!(tool(&["snapshot", "status"], &[database.into()]), 0, "what was restored is sound");
+        assert_eq!(tool(&["snapshot", "status"], &[database.into()]), 0, "the restored database should pass snapshot status");
     }
     code == 0
 }
@@ -202,11 +201,11 @@ pub const DATABASE_PAGES: Target = Target {
     ..EMPTY
 };
 
-/// Everything that looks at pages, and what takes some out.
+/// Runs all page inspection commands and several `bbolt surgery` commands on the input file.
 fn database_pages(input: &[u8]) -> bool {
     let folder = Folder::new();
     let (file, copy) = (folder.word("a-db"), folder.word("copy"));
-    std::fs::write(&file, input).expect("memory has room");
+    std::fs::write(&file, input).expect("failed to write the database file");
     let tool = |line: &str| {
         let words = line.split(' ').map(|word| match word {
             "FILE" => file.clone(),
@@ -232,7 +231,7 @@ fn database_pages(input: &[u8]) -> bool {
         "bbolt surgery freelist rebuild FILE --output COPY",
     ] {
         assert!(tool(line) <= 1, "{line}");
-        // Nothing is written over.
+        // Remove the output file, because the commands refuse to overwrite it.
         drop(std::fs::remove_file(&copy));
     }
     for words in [["list-bucket", ""], ["hash", ""], ["scan-keys", "0"], ["iterate-bucket", "key"]] {
@@ -281,15 +280,15 @@ pub const MEMBER_DIRECTORY: Target = Target {
     ..EMPTY
 };
 
-/// A log beside a database that has nothing of it yet.
+/// Runs the offline tools on a data directory that has the input as its WAL and an empty database.
 fn member_directory(input: &[u8]) -> bool {
     let folder = Folder::new();
     let (snap, wal) = (folder.word("member/snap"), folder.word("member/wal"));
-    [&snap, &wal].into_iter().for_each(|dir| std::fs::create_dir_all(dir).expect("memory has room"));
+    [&snap, &wal].into_iter().for_each(|dir| std::fs::create_dir_all(dir).expect("failed to create the data directory"));
     let segment = Path::new(&wal).join("0000000000000000-0000000000000000.wal");
-    std::fs::write(segment, input).expect("memory has room");
+    std::fs::write(segment, input).expect("failed to write the WAL segment");
     let database = Path::new(&snap).join("db");
-    drop(store::Store::open(disk::RealDisk::shared(), &database, store::Options::default()).expect("memory has room"));
+    drop(store::Store::open(disk::RealDisk::shared(), &database, store::Options::default()).expect("failed to create the database"));
     let dir = OsString::from(&folder.0);
     let mut data_dir = OsString::from("--data-dir=");
     data_dir.push(&dir);
@@ -301,7 +300,7 @@ fn member_directory(input: &[u8]) -> bool {
     let raw = etcdutl::dump::logs(vec!["-raw".into(), dir.clone()]);
     let found = tool(&["recover", "-w=json"], &dir);
     let reset = tool(&["auth", "reset-root", "--disable"], &data_dir);
-    assert!(shown <= 1 && raw <= 1 && found <= 1 && reset <= 1, "codes {shown}, {raw}, {found}, {reset}");
+    assert!(shown <= 1 && raw <= 1 && found <= 1 && reset <= 1, "unexpected exit code: dump {shown}, raw dump {raw}, recover {found}, reset-root {reset}");
     shown == 0 && found == 0 && reset == 0
 }
 
@@ -320,7 +319,7 @@ pub const TOOL_FLAGS: Target = Target {
         let words: Vec<OsString> = input.split(|b| *b == b'\n').map(|word| OsString::from_vec(word.to_vec())).collect();
         let given = words.len();
         flags(FLAGS, words).is_ok_and(|read| {
-            assert!(read.args.len() <= given, "words are not made up");
+            assert!(read.args.len() <= given, "the parser returned more arguments than it was given");
             true
         })
     },
@@ -356,14 +355,14 @@ pub const METRICS: Target = Target {
     },
     run: |input| {
         let page = etcdctl::decoders::parse_page(input).map(|page| page.body).unwrap_or_default();
-        assert!(page.len() <= 3 * input.len(), "a body is no longer than its answer, but for what is no UTF-8");
+        assert!(page.len() <= 3 * input.len(), "the body should exceed the response size only by UTF-8 replacement characters");
         let histogram = etcdctl::decoders::Metrics::parse(&String::from_utf8_lossy(input)).histogram("a");
-        assert!(histogram.quantile(0.99).is_none_or(|bound| !bound.is_nan()), "a quantile is a bound");
+        assert!(histogram.quantile(0.99).is_none_or(|bound| !bound.is_nan()), "a quantile should not be NaN");
         let body = etcdutl::dump::decoders::body_of(input);
         let shown = etcdutl::dump::decoders::listing(&String::from_utf8_lossy(input));
         assert!(shown.starts_with("# server version: "));
         body.is_ok_and(|body| {
-            assert!(body.len() <= 3 * input.len(), "a body is no longer than its answer, but for what is no UTF-8");
+            assert!(body.len() <= 3 * input.len(), "the body should exceed the response size only by UTF-8 replacement characters");
             etcdutl::dump::decoders::listing(&body).starts_with("# server version: ")
         })
     },

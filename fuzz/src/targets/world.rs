@@ -1,4 +1,4 @@
-//! What targets stand on: a disk, a store, a member.
+//! Fixtures for the fuzz targets: a simulated disk, a store and a member.
 
 use api::raft::{Entry, EntryKind};
 use disk::{OpenOptions, SharedDisk, SimDisk, SimOptions};
@@ -13,15 +13,15 @@ pub fn disk() -> SharedDisk {
     SimDisk::new(SimOptions { seed: 1, capacity: 64 << 20 }).shared()
 }
 
-/// Puts a file, and the folders above it.
+/// Writes a file to the simulated disk, creating its parent directories.
 pub fn write(disk: &SharedDisk, path: &Path, bytes: &[u8]) {
-    disk.create_dir_all(path.parent().expect("a file in a folder"), 0o700).expect("the simulated disk has room");
-    let file = disk.open(path, OpenOptions::create()).expect("the simulated disk has room");
-    file.write_at(bytes, 0).expect("the simulated disk has room");
+    disk.create_dir_all(path.parent().expect("path should have a parent"), 0o700).expect("failed to create a directory");
+    let file = disk.open(path, OpenOptions::create()).expect("failed to create a file on the simulated disk");
+    file.write_at(bytes, 0).expect("failed to write to the simulated disk");
 }
 
 pub fn read(disk: &SharedDisk, path: &Path) -> Vec<u8> {
-    disk.read(path, 16 << 20).expect("the file is there")
+    disk.read(path, 16 << 20).expect("failed to read from the simulated disk")
 }
 
 pub fn entry(index: u64, data: Vec<u8>) -> Entry {
@@ -32,11 +32,11 @@ pub fn store_options() -> store::Options {
     store::Options { page_size: Some(4096), cache_bytes: 64 << 10, ..store::Options::default() }
 }
 
-/// An empty store.
+/// Creates an empty store on a new simulated disk.
 pub fn store() -> Store {
     let disk = disk();
-    disk.create_dir_all(Path::new("/db"), 0o700).expect("room");
-    Store::open(disk, Path::new(DB), store_options()).expect("a new store")
+    disk.create_dir_all(Path::new("/db"), 0o700).expect("failed to create the database directory");
+    Store::open(disk, Path::new(DB), store_options()).expect("failed to create a store")
 }
 
 fn config() -> Config {
@@ -68,10 +68,10 @@ fn config() -> Config {
     }
 }
 
-/// A member on this disk, a founder of a cluster of so many.
+/// Boots a member on `disk` as one of `cluster_size` initial members.
 ///
 /// # Errors
-/// The files that are there are none of a member's.
+/// Fails if the existing files are not a valid data directory.
 pub fn boot(disk: &SharedDisk, founders: u64, force: bool) -> Result<(Member<u32>, LogWriter), Fatal> {
     let founder = |id: u64| Founder { id, name: format!("m{id}"), peer_urls: vec![format!("http://10.0.0.{id}:2380")] };
     let boot = BootConfig {

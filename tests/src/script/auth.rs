@@ -1,5 +1,4 @@
-//! Users, roles and permissions: every call of every service, by every kind of caller; and what keys may be reached by
-//! which permission.
+//! Authorization scripts: every RPC of every service for each kind of caller, and key ranges against range permissions.
 
 use crate::ask::{self, Op as _};
 use crate::record::{Side, brief};
@@ -9,7 +8,7 @@ use bytes::Bytes;
 use prost::Message;
 use tonic::Status;
 
-/// The protocol, to be sure that no call is left out.
+/// The proto files, used to check that the script covers every RPC.
 const PROTOCOL: [&str; 4] = [
     include_str!("../../../proto/rpc.proto"),
     include_str!("../../../proto/v3lock.proto"),
@@ -17,32 +16,32 @@ const PROTOCOL: [&str; 4] = [
     include_str!("../../../proto/health.proto"),
 ];
 
-/// Leases of the scenery: on a key of everybody's, on a secret one, on none; of a lock and of a campaign.
+/// Fixture lease IDs, in order: attached to a key under `k/`, to a root-only key, and to no key; used for a lock, and for an election campaign.
 const SHARED: i64 = 1001;
 const SECRET: i64 = 1002;
 const EMPTY: i64 = 1003;
 const LOCK: i64 = 1004;
 const CAMPAIGN: i64 = 1005;
-/// Revoked by each caller: one for each.
+/// First of the lease IDs that callers try to revoke. Caller `n` uses this ID plus `n`.
 const DOOMED: i64 = 1100;
 
-/// Everyone's password.
+/// The password of all test users.
 pub const PASSWORD: &str = "correct horse battery staple";
 
-/// What comes back.
+/// Which part of a response is recorded in the transcript.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Shown {
-    /// All of it.
+    /// Record the complete response.
     Whole,
-    /// Whether it was refused, and how: the answer differs from server to server.
+    /// Record only success or the error, because the response body differs between servers.
     Outcome,
-    /// Of a stream: the first message.
+    /// Record the first message of a stream.
     First,
-    /// Of a stream that ends: how.
+    /// Record the final status of a stream.
     End,
 }
 
-/// One call: path, message, and how its answer is written down.
+/// An RPC to send: the method path, the encoded request, and how to record the response.
 type Call = (&'static str, Bytes, Shown);
 
 fn call(path: &'static str, request: &impl Message) -> Call {
@@ -61,17 +60,17 @@ fn bytes(text: &str) -> Bytes {
     Bytes::copy_from_slice(text.as_bytes())
 }
 
-/// A permission.
+/// Builds a permission for the range `[key, range_end)`.
 pub fn permission(kind: Type, key: &str, range_end: &str) -> Permission {
     Permission { perm_type: kind as i32, key: bytes(key), range_end: bytes(range_end) }
 }
 
-/// Asks without recording; scenery must succeed.
+/// Sends a setup request without recording it, and panics if it fails.
 async fn set(side: &Side, token: &str, path: &'static str, request: &impl Message) -> Bytes {
     let metadata = [("token", token)];
     let metadata = if token.is_empty() { &[][..] } else { &metadata };
     let answer = side.wire.bytes(path, request.encode_to_vec().into(), metadata).await;
-    answer.unwrap_or_else(|e| panic!("scenery: {path}: {e}"))
+    answer.unwrap_or_else(|e| panic!("setup request {path} failed: {e}"))
 }
 
 pub const USER_ADD: &str = "/etcdserverpb.Auth/UserAdd";
@@ -97,14 +96,14 @@ pub fn granted(name: &str, perm: Permission) -> pb::AuthRoleGrantPermissionReque
     pb::AuthRoleGrantPermissionRequest { name: name.into(), perm: Some(perm) }
 }
 
-/// A token of that user's.
+/// Authenticates as user `name` and returns the token.
 pub async fn log_in(side: &Side, name: &str) -> String {
     let request = pb::AuthenticateRequest { name: name.into(), password: PASSWORD.into() };
     let answer = set(side, "", AUTHENTICATE, &request).await;
-    pb::AuthenticateResponse::decode(answer).expect("an answer can be read").token
+    pb::AuthenticateResponse::decode(answer).expect("failed to decode the Authenticate response").token
 }
 
-/// Users root, nobody, reader and writer; the last two may read, or write, what is below `k/`. Not enabled yet.
+/// Creates the users `root`, `nobody`, `reader` and `writer`. The last two may respectively read and write keys under `k/`. Does not enable auth.
 pub async fn users(side: &Side) {
     for name in ["root", "nobody", "reader", "writer"] {
         set(side, "", USER_ADD, &user(name)).await;
@@ -119,8 +118,9 @@ pub async fn users(side: &Side) {
     set(side, "", GRANT_PERMISSION, &granted("writer", permission(Type::Write, "k/", "k0"))).await;
 }
 
-/// A lease that ends a minute after the one before it: leases are listed by what is left of them, and Go looks at the clock anew
-/// for each comparison, so that a busy machine confuses those that end together.
+/// Builds a grant for a lease that expires one minute after the lease with the previous ID.
+///
+/// Leases are listed by remaining TTL, and Go etcd reads the clock for each comparison. On a busy machine, leases that expire together would be listed in an unpredictable order.
 fn lasting(id: i64) -> pb::LeaseGrantRequest {
     ask::grant(id, 60 * id)
 }
@@ -135,16 +135,16 @@ async fn scenery(side: &Side) {
     }
     set(side, "", ask::PUT, &pb::PutRequest { lease: SHARED, ..ask::put("k/shared", "v") }).await;
     set(side, "", ask::PUT, &pb::PutRequest { lease: SECRET, ..ask::put("secret", "v") }).await;
-    // Whoever may observe would wait for a leader.
+    // Elect a leader, because an authorized Observe call would otherwise block.
     let campaign = elect::CampaignRequest { name: bytes("k/election"), lease: CAMPAIGN, value: bytes("v") };
     set(side, "", "/v3electionpb.Election/Campaign", &campaign).await;
     users(side).await;
     set(side, "", ENABLE, &pb::AuthEnableRequest {}).await;
 }
 
-/// Every call, as caller number `n` makes it: what it changes has his number.
+/// Returns all RPCs for caller `n`. The names and IDs that they modify include `n`, so that callers do not interfere.
 fn calls(n: usize) -> Vec<Call> {
-    let number = i64::try_from(n).expect("few callers");
+    let number = i64::try_from(n).expect("caller index should fit in i64");
     [keys(n), leases(number), members(), maintenance(), management(n), recipes(), last()].concat()
 }
 
@@ -199,7 +199,7 @@ fn leases(n: i64) -> Vec<Call> {
         let keep_alive = pb::LeaseKeepAliveRequest { id };
         calls.push(stream(ask::KEEP_ALIVE, &keep_alive, Shown::First));
         for keys in [false, true] {
-            // How much time is left differs by a second.
+            // Record only the outcome, because the remaining TTL can differ by a second.
             calls.push(outcome(ask::TIME_TO_LIVE, &pb::LeaseTimeToLiveRequest { id, keys }));
         }
     }
@@ -276,7 +276,7 @@ fn management(n: usize) -> Vec<Call> {
         call(ROLE_ADD, &role("")),
         call(GRANT_PERMISSION, &granted(&own, permission(Type::Readwrite, "x", "y"))),
         call(GRANT_PERMISSION, &granted(&own, permission(Type::Read, "y", "x"))),
-        // etcd #15619: a permission for no key.
+        // etcd #15619: a permission with an empty key.
         call(GRANT_PERMISSION, &granted(&own, permission(Type::Read, "", ""))),
         call(GRANT_PERMISSION, &granted(&own, permission(Type::Read, "", "\0"))),
         call(GRANT_PERMISSION, &pb::AuthRoleGrantPermissionRequest { name: own.clone(), perm: None }),
@@ -326,7 +326,7 @@ fn recipes() -> Vec<Call> {
     ]
 }
 
-/// Health asks for nobody.
+/// Returns the gRPC health service calls, which require no authentication.
 fn last() -> Vec<Call> {
     vec![
         outcome("/grpc.health.v1.Health/Check", &api::pb::grpc_health_v1::HealthCheckRequest::default()),
@@ -335,10 +335,10 @@ fn last() -> Vec<Call> {
     ]
 }
 
-/// Ends the conversation, so it is the last word of root's, and of all.
+/// Path of AuthDisable. Each caller sends it last, and root goes last, because its call disables auth.
 pub const DISABLE: &str = "/etcdserverpb.Auth/AuthDisable";
 
-/// `/package.Service/Method` of all there are.
+/// Returns the `/package.Service/Method` path of every RPC in the proto files.
 fn all_paths() -> Vec<String> {
     let mut paths = Vec::new();
     for file in PROTOCOL {
@@ -354,15 +354,15 @@ fn all_paths() -> Vec<String> {
     paths
 }
 
-/// Every call by every kind of caller.
+/// Sends every RPC as every kind of caller, and records the responses.
 pub async fn table(side: &mut Side) {
     let asked: Vec<&str> = calls(0).iter().map(|(path, ..)| *path).chain([DISABLE]).collect();
     let missing: Vec<String> = all_paths().into_iter().filter(|path| !asked.contains(&path.as_str())).collect();
-    assert!(missing.is_empty(), "not in the table: {missing:?}");
+    assert!(missing.is_empty(), "RPCs missing from the permission matrix: {missing:?}");
     scenery(side).await;
     for (n, name) in ["no token", "bad token", "nobody", "reader", "writer", "root"].into_iter().enumerate() {
         for call in calls(n) {
-            // Tokens end with changes of passwords, and some calls make those.
+            // Log in before each call, because some calls change passwords, which invalidates tokens.
             let token = token_of(side, name).await;
             make(side, name, &token, call).await;
         }
@@ -393,8 +393,8 @@ async fn make(side: &mut Side, name: &str, token: &Option<String>, (path, reques
     let answer = match (answer, shown) {
         (Err(status), _) => brief(&status),
         (Ok(None), _) => "the stream ended".into(),
-        (Ok(Some(_)), Shown::Outcome) => "answered".into(),
-        // The range is one level further down.
+        (Ok(Some(_)), Shown::Outcome) => "ok".into(),
+        // RangeStream nests the Range response, including its header, in an outer message.
         (Ok(Some(answer)), _) if path == ask::RANGE_STREAM => readable(&range_of(answer)),
         (Ok(Some(answer)), _) => readable(&answer),
     };
@@ -411,7 +411,7 @@ async fn first_or_end(stream: &mut crate::wire::Stream, shown: Shown) -> Result<
     }
 }
 
-/// A message as its bytes.
+/// A protobuf message that is kept as undecoded bytes.
 #[derive(Debug, Default)]
 struct Raw(Bytes);
 
@@ -441,11 +441,11 @@ impl Message for Raw {
 }
 
 fn range_of(chunk: Bytes) -> Bytes {
-    let chunk = pb::RangeStreamResponse::decode(chunk).expect("an answer can be read");
+    let chunk = pb::RangeStreamResponse::decode(chunk).expect("failed to decode the RangeStream response");
     chunk.range_response.unwrap_or_default().encode_to_vec().into()
 }
 
-/// All answers have their header in field 1; without its ids and term they are alike.
+/// Formats any encoded response for the transcript. Keeps only the revision from the header (always field 1), because the IDs and the term differ between servers.
 fn readable(answer: &Bytes) -> String {
     #[derive(Clone, PartialEq, Message)]
     struct Headed {
@@ -461,7 +461,7 @@ fn readable(answer: &Bytes) -> String {
     format!("at revision {}: {rest:?}", header.revision)
 }
 
-/// Keys and ranges of all shapes against permissions of all shapes (GHSA-xg4h-6gfc-h4m8).
+/// Tests each kind of key range against each kind of range permission (GHSA-xg4h-6gfc-h4m8).
 pub async fn ranges(side: &mut Side) {
     let shapes = [("c", ""), ("c", "c\0"), ("c", "e"), ("c", "\0"), ("a", "b"), ("e", "g"), ("e", "d"), ("b", "a")];
     users(side).await;

@@ -1,4 +1,4 @@
-//! The Lock and Election services.
+//! Script that exercises the Lock and Election services.
 
 use super::{put, range};
 use crate::ask;
@@ -24,7 +24,7 @@ fn bytes(text: &'static str) -> Bytes {
     Bytes::from_static(text.as_bytes())
 }
 
-/// All of it.
+/// Runs the Lock and Election script.
 pub async fn talk(side: &mut Side) {
     for id in [1, 2, 3] {
         let _: Result<pb::LeaseGrantResponse, Status> = side.ask(ask::GRANT, ask::grant(id, 1000)).await;
@@ -43,7 +43,7 @@ async fn release(side: &mut Side, key: &'static str) {
     let _: Result<lock::UnlockResponse, Status> = side.ask(UNLOCK, lock::UnlockRequest { key: bytes(key) }).await;
 }
 
-/// A call whose answer comes later: the unary call as a stream of one.
+/// Waits for and records the response to a blocking unary call that was started as a stream.
 async fn later<A: prost::Message + Default + std::fmt::Debug>(side: &mut Side, mut call: Stream, what: &str) {
     let answer: Result<Option<A>, Status> = call.next().await;
     side.note(what, &answer, &[]);
@@ -57,12 +57,12 @@ async fn locks(side: &mut Side) {
     let mut waiting = side.open_stream(LOCK, &lock::LockRequest { name: bytes("m"), lease: 2 });
     waiting.half_close();
     let none: Result<Option<lock::LockResponse>, Status> = waiting.next_within(SILENCE).await;
-    side.note("a second owner waits", &none, &[]);
+    side.note("second Lock call blocks", &none, &[]);
     let poll: Duration = Duration::from_millis(20);
     until_keys(side, "m/", "m0", 2, poll).await;
     range(side, ask::range("m/", "m0")).await;
     release(side, "m/1").await;
-    later::<lock::LockResponse>(side, waiting, "the second owner has it").await;
+    later::<lock::LockResponse>(side, waiting, "second Lock call acquires the lock").await;
     release(side, "m/1").await;
     release(side, "nothing").await;
     release(side, "").await;
@@ -71,11 +71,11 @@ async fn locks(side: &mut Side) {
     until_keys(side, "m/", "m0", 2, poll).await;
     let _: Result<pb::LeaseRevokeResponse, Status> = side.ask(ask::REVOKE, pb::LeaseRevokeRequest { id: 3 }).await;
     let _: Result<pb::LeaseRevokeResponse, Status> = side.ask(ask::REVOKE, pb::LeaseRevokeRequest { id: 2 }).await;
-    later::<lock::LockResponse>(side, waiting, "a waiter whose lease went").await;
+    later::<lock::LockResponse>(side, waiting, "Lock call whose lease was revoked while waiting").await;
     range(side, ask::range("m/", "m0")).await;
 }
 
-/// Waits until the range holds `count` keys: the moment at which a waiter stands in the queue.
+/// Waits until the range has `count` keys, which shows that a waiter has queued for the lock.
 async fn until_keys(side: &mut Side, key: &str, end: &str, count: i64, poll: Duration) {
     for _ in 0..500 {
         let held: Result<pb::RangeResponse, Status> = side.wire.unary(ask::RANGE, &ask::range(key, end)).await;
@@ -84,7 +84,7 @@ async fn until_keys(side: &mut Side, key: &str, end: &str, count: i64, poll: Dur
         }
         tokio::time::sleep(poll).await;
     }
-    panic!("{key} never held {count} keys");
+    panic!("timed out waiting for {count} keys under {key}");
 }
 
 async fn elections(side: &mut Side) {
@@ -115,17 +115,17 @@ async fn observers(side: &mut Side) {
     let mut observer = side.open_stream(OBSERVE, &request);
     observer.half_close();
     let none: Result<Option<election::LeaderResponse>, Status> = observer.next_within(SILENCE).await;
-    side.note("nobody leads", &none, &[]);
+    side.note("Observe blocks without a leader", &none, &[]);
     let campaign = |value, lease| election::CampaignRequest { name: bytes("o"), lease, value: bytes(value) };
     let won: Result<election::CampaignResponse, Status> = side.ask(CAMPAIGN, campaign("first", 1)).await;
     let key = won.ok().and_then(|w| w.leader);
-    seen(side, &mut observer, "the first leader").await;
+    seen(side, &mut observer, "Observe reports the first leader").await;
     let request = election::ProclaimRequest { leader: key.clone(), value: bytes("second value") };
     let _: Result<election::ProclaimResponse, Status> = side.ask(PROCLAIM, request).await;
-    seen(side, &mut observer, "its new value").await;
+    seen(side, &mut observer, "Observe reports the proclaimed value").await;
     put(side, ask::put("o/other", "not the leader")).await;
     let _: Result<election::ResignResponse, Status> = side.ask(RESIGN, election::ResignRequest { leader: key }).await;
-    seen(side, &mut observer, "the next one").await;
+    seen(side, &mut observer, "Observe reports the next leader").await;
 }
 
 async fn seen(side: &mut Side, observer: &mut Stream, what: &str) {

@@ -1,14 +1,14 @@
-//! Every path of the JSON gateway, its errors and its streams.
+//! Script that exercises every endpoint of the JSON gateway, including errors and streams.
 
 use crate::record::Side;
 use crate::web::{self, Reply};
 use serde_json::Value;
 
-/// Numbers that are not compared, only that they are there.
+/// JSON fields whose values vary between runs, so only their presence is compared.
 const VOLATILE: [&str; 8] =
     ["raft_term", "raftTerm", "raftIndex", "raftAppliedIndex", "dbSize", "dbSizeInUse", "remaining_bytes", "TTL"];
 
-/// Asks with the answer's JSON laid out: Go puts spaces at random, on purpose.
+/// Sends an HTTP request and records the response with normalized JSON, because Go deliberately randomizes JSON whitespace.
 fn ask_with(side: &mut Side, method: &str, path: &str, headers: &[(&str, &str)], body: &str) -> Reply {
     let mut reply = web::send(&side.address, method, path, headers, body);
     let raw = reply.body.clone();
@@ -28,7 +28,7 @@ fn laid_out(body: &str) -> String {
     format!("{json:#}")
 }
 
-/// Members come by their ids, which are drawn.
+/// Sorts a member list by peer URL, because servers order it by member ID, which differs between runs.
 fn sort_members(name: &str, json: &mut Value) {
     if let ("members", Value::Array(members)) = (name, json) {
         members.sort_by_key(|member| member["peerURLs"].to_string());
@@ -49,14 +49,14 @@ fn hide(json: &mut Value) {
     }
 }
 
-/// Asks for what can't be read: the parsers' words differ, status and code do not.
+/// Posts a malformed body and records only the HTTP status and the gRPC code, because parser error texts differ from Go's.
 fn ask_badly(side: &mut Side, path: &str, body: &str) {
     let reply = web::post(&side.address, path, body);
     let code = serde_json::from_str::<Value>(&reply.body).map(|json| json["code"].clone());
     side.write(format!("POST {path} {body}"), format!("{} {code:?}", reply.status), &[]);
 }
 
-/// All of it but authentication.
+/// Runs the JSON gateway script, except for the authentication part.
 pub async fn talk(side: &mut Side) {
     keys(side);
     transactions(side);
@@ -145,9 +145,9 @@ fn cluster(side: &mut Side) {
     ask(side, "/v3/cluster/member/add", r#"{"peerURLs":["nonsense"]}"#);
     let added =
         web::post(&side.address, "/v3/cluster/member/add", r#"{"peerURLs":["http://127.0.0.1:1"],"isLearner":true}"#);
-    let id = added.json()["member"]["ID"].as_str().expect("an id").to_owned();
-    side.name_id(id.parse().expect("a number"), "ADDED");
-    side.write("a learner".into(), laid_out(&added.body), &[]);
+    let id = added.json()["member"]["ID"].as_str().expect("added member should have an ID").to_owned();
+    side.name_id(id.parse().expect("member ID should be a number"), "ADDED");
+    side.write("add a learner".into(), laid_out(&added.body), &[]);
     ask(side, "/v3/cluster/member/promote", &format!(r#"{{"ID":"{id}"}}"#));
     ask(side, "/v3/cluster/member/update", &format!(r#"{{"ID":"{id}","peerURLs":["http://127.0.0.1:2"]}}"#));
     ask(side, "/v3/cluster/member/remove", &format!(r#"{{"ID":"{id}"}}"#));
@@ -176,7 +176,7 @@ fn maintenance(side: &mut Side) {
     let hash = web::post(&side.address, "/v3/maintenance/hash", "{}").json();
     side.write("a hash".into(), format!("{} {}", hash["hash"].is_u64(), hash["header"]["revision"]), &[]);
     let image = web::post(&side.address, "/v3/maintenance/snapshot", "{}");
-    let lines: Vec<Value> = image.body.lines().map(|l| serde_json::from_str(l).expect("a line is JSON")).collect();
+    let lines: Vec<Value> = image.body.lines().map(|l| serde_json::from_str(l).expect("each line of the stream should be JSON")).collect();
     let last = lines.last().map(|line| line["result"].clone()).unwrap_or_default();
     let names: Vec<_> = last.as_object().map(|fields| fields.keys().cloned().collect()).unwrap_or_default();
     side.write("a snapshot".into(), format!("{} {}\n{names:?}", image.status, lines.len() > 1), &[]);
@@ -248,7 +248,7 @@ fn streams(side: &mut Side) {
     let mut lines = web::open(&side.address, "POST", "/v3/watch", &[], watch);
     side.write("watch".into(), lines.head.shown(), &[]);
     let shown = |lines: Vec<String>| lines.iter().map(|line| laid_out(line)).collect::<Vec<_>>().join("\n");
-    // Go's answers to progress requests take another way than the rest.
+    // Sort the responses, because Go etcd does not order progress responses relative to creation responses.
     let mut created: Vec<_> = lines.lines(3).iter().map(|line| laid_out(line)).collect();
     created.sort();
     side.write("created".into(), created.join("\n"), &[]);
@@ -265,7 +265,7 @@ fn streams(side: &mut Side) {
     raw.hang_up();
 }
 
-/// Users, tokens and what is refused without.
+/// Exercises user management and tokens through the JSON gateway, including requests without a valid token.
 pub async fn authentication(side: &mut Side) {
     for (path, body) in [
         ("/v3/auth/status", "{}"),
@@ -305,7 +305,7 @@ pub async fn authentication(side: &mut Side) {
     let login = |side: &Side, name: &str, password: &str| {
         let body = format!(r#"{{"name":"{name}","password":"{password}"}}"#);
         let reply = web::post(&side.address, "/v3/auth/authenticate", &body);
-        reply.json()["token"].as_str().expect("a token").to_owned()
+        reply.json()["token"].as_str().expect("Authenticate should return a token").to_owned()
     };
     let alice = login(side, "alice", "alice");
     let root = login(side, "root", "secret");

@@ -1,17 +1,17 @@
-//! What people and kubelets ask over plain HTTP: health, versions, and who may ask.
+//! Scripts for the plain HTTP endpoints: health probes, `/version`, and the host and CORS checks.
 
 use crate::record::Side;
 use crate::web;
 
 fn ask(side: &mut Side, method: &str, path: &str, headers: &[(&str, &str)]) {
     let mut reply = web::send(&side.address, method, path, headers, "");
-    // Checks run in any order in Go.
+    // Sort the lines, because Go etcd runs the `/livez` and `/readyz` checks in an unspecified order.
     if path.contains("z") {
         let mut lines: Vec<_> = reply.body.lines().collect();
         lines.sort_unstable();
         reply.body = lines.join("\n");
     }
-    // The gateway's JSON has spaces at random in Go, on purpose.
+    // Normalize spaces, because Go deliberately randomizes the whitespace in the gateway's JSON.
     if path.starts_with("/v3") {
         reply.body = reply.body.replace(", ", ",").replace(": ", ":");
     }
@@ -45,7 +45,7 @@ const PATHS: [&str; 24] = [
     "/version",
 ];
 
-/// All of it, with each alarm.
+/// Requests all health and version endpoints, first without alarms and then with each alarm active.
 pub async fn talk(side: &mut Side) {
     for path in PATHS {
         ask(side, "GET", path, &[]);
@@ -66,7 +66,7 @@ pub async fn talk(side: &mut Side) {
     }
 }
 
-/// Hosts and origins that are let in, and others.
+/// Sends requests with allowed and disallowed `Host` and `Origin` headers.
 pub async fn access(side: &mut Side) {
     for host in ["good.example", "good.example:2379", "evil.example", "evil.example:80", "[::1]:2379", "GOOD.example"] {
         for path in ["/health", "/version", "/v3/kv/range", "/nothing"] {
@@ -82,7 +82,7 @@ pub async fn access(side: &mut Side) {
     }
 }
 
-/// Without `/v3/`, and all the rest.
+/// Requests gateway, health and version paths from a server whose JSON gateway is disabled.
 pub async fn talk_without_gateway(side: &mut Side) {
     for path in ["/v3/kv/range", "/v3/watch", "/v3beta/kv/range", "/health", "/version"] {
         for method in ["GET", "POST", "OPTIONS"] {

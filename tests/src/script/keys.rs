@@ -1,11 +1,11 @@
-//! Range, RangeStream, Put, DeleteRange, Compact.
+//! Script that exercises Range, RangeStream, Put, DeleteRange and Compact.
 
 use super::{compact, delete, hash_kv, put, range, seed};
 use crate::ask;
 use crate::record::Side;
 use api::pb::etcdserverpb as pb;
 
-/// Every option of the key requests, alone and combined, on a store with history.
+/// Sends KV requests with every option, alone and combined, to a store with several revisions.
 pub async fn talk(side: &mut Side) {
     puts(side).await;
     ranges(side).await;
@@ -70,7 +70,7 @@ async fn ranges(side: &mut Side) {
     }
 }
 
-/// The chunks of a stream may be cut differently; what they hold together may not.
+/// Records the merged chunks of a RangeStream call, because servers may split the result differently.
 async fn stream(side: &mut Side, request: pb::RangeRequest) {
     let shown = format!("{} {request:?}", ask::RANGE_STREAM);
     let (chunks, end) = side.wire.collect::<_, pb::RangeStreamResponse>(ask::RANGE_STREAM, &request).await;
@@ -139,7 +139,7 @@ async fn compactions(side: &mut Side) {
     put(side, ask::put("after", "1")).await;
     let now = pb::CompactionRequest { revision: 14, physical: false };
     let _: Result<pb::CompactionResponse, _> = side.ask(ask::COMPACT, now).await;
-    // Waits for the one before, whose hash is kept only once it is done.
+    // Use physical compactions to wait for the asynchronous one above, whose hash is stored only when it finishes.
     compact(side, 14).await;
     compact(side, 15).await;
     hash_kv(side, 0).await;

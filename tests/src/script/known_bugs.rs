@@ -1,23 +1,22 @@
-//! What Go's members of old versions get wrong by themselves, in clusters of their own kind too. Generated requests are
-//! rid of it, by the version of the oldest member of the cluster. docs/operations/migrate.md tells it to people.
+//! Works around bugs in old Go etcd versions that also occur in clusters without oxetcd. Generated requests are adjusted according to the version of the oldest member. See also docs/operations/migrate.md.
 //!
-//! | before | request | what happens | in Go's source |
+//! | Fixed in | Request | Effect | Go etcd source |
 //! |---|---|---|---|
-//! | 3.7 | a transaction that writes, and has a range at a revision that is compacted or to come | who was asked refuses it; the others forget the ranges, but for those of transactions inside, and write | `removeNeedlessRangeReqs` in etcdserver/server.go (3.5: apply.go) |
-//! | 3.6 | a range sorted by a target that does not exist | the member ends; all do, and again at each start, where it is in a transaction inside another one | `Range` in etcdserver/apply.go has no sorter then |
+//! | 3.7 | A transaction that writes and has a range at a compacted or future revision | The receiving member rejects it. The others drop the ranges, except in nested transactions, and apply the writes. | `removeNeedlessRangeReqs` in etcdserver/server.go (3.5: apply.go) |
+//! | 3.6 | A range with an invalid sort target | The member crashes. In a nested transaction, all members crash, and do so again on every restart. | `Range` in etcdserver/apply.go has no sorter for it |
 
 use api::pb::etcdserverpb as pb;
 use pb::range_request::SortTarget;
 use pb::request_op::Request;
 
-/// Of a range by itself.
+/// Adjusts a Range request so that it does not trigger known bugs in Go etcd version `oldest`.
 pub fn leave_out_of_range(request: &mut pb::RangeRequest, oldest: &str) {
     if oldest < "3.6" && SortTarget::try_from(request.sort_target).is_err() {
         request.sort_target = 0;
     }
 }
 
-/// Of a transaction.
+/// Adjusts a Txn request so that it does not trigger known bugs in Go etcd version `oldest`.
 pub fn leave_out_of_txn(request: &mut pb::TxnRequest, oldest: &str) {
     leave_out_of_ranges(request, oldest);
     for op in request.success.iter_mut().chain(&mut request.failure) {

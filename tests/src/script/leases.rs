@@ -1,4 +1,4 @@
-//! Leases: all requests, attachments, expiry.
+//! Script that exercises all lease requests, key attachment and expiry.
 
 use super::{delete, put, range, txn};
 use crate::ask::{self, Op};
@@ -8,10 +8,10 @@ use std::time::Duration;
 use tonic::Status;
 
 const ID: i64 = 0x1234_5678;
-/// Longest wait for a lease of two seconds to end.
+/// Maximum time to wait for a lease with a TTL of two seconds to expire.
 const EXPIRY: Duration = Duration::from_secs(60);
 
-/// All of it.
+/// Runs the lease script.
 pub async fn talk(side: &mut Side) {
     grants(side).await;
     attachments(side).await;
@@ -27,7 +27,7 @@ async fn revoke(side: &mut Side, id: i64) {
     let _: Result<pb::LeaseRevokeResponse, Status> = side.ask(ask::REVOKE, pb::LeaseRevokeRequest { id }).await;
 }
 
-/// Remaining seconds depend on the moment.
+/// Sends LeaseTimeToLive and records the response. The remaining TTL is normalized, because it depends on timing.
 async fn time_to_live(side: &mut Side, id: i64, keys: bool) {
     let request = pb::LeaseTimeToLiveRequest { id, keys };
     let answer: Result<pb::LeaseTimeToLiveResponse, Status> = side.wire.unary(ask::TIME_TO_LIVE, &request).await;
@@ -61,9 +61,9 @@ async fn grants(side: &mut Side) {
         grant(side, id, ttl).await;
     }
     let drawn: Result<pb::LeaseGrantResponse, Status> = side.wire.unary(ask::GRANT, &ask::grant(0, 60)).await;
-    let drawn = drawn.expect("the server draws an id");
-    side.name_lease(drawn.id, "DRAWN");
-    side.note("grant of a drawn id", &Ok::<_, Status>(drawn.clone()), &[]);
+    let drawn = drawn.expect("LeaseGrant with a server-assigned ID failed");
+    side.name_lease(drawn.id, "ASSIGNED");
+    side.note("grant with a server-assigned ID", &Ok::<_, Status>(drawn.clone()), &[]);
     for id in [1, 2, 3, 7, -1, drawn.id, 4711] {
         time_to_live(side, id, true).await;
         revoke(side, id).await;
@@ -109,7 +109,7 @@ async fn keepalives(side: &mut Side) {
     }
     for n in 0..5 {
         let answer: Result<Option<pb::LeaseKeepAliveResponse>, Status> = stream.next().await;
-        side.note(format_args!("keepalive answer {n}"), &answer, &[]);
+        side.note(format_args!("keepalive response {n}"), &answer, &[]);
     }
     revoke(side, 20).await;
     stream.send(&first);
@@ -117,7 +117,7 @@ async fn keepalives(side: &mut Side) {
     side.note("keepalive of a revoked lease", &answer, &[]);
     stream.half_close();
     let end: Result<Option<pb::LeaseKeepAliveResponse>, Status> = stream.next().await;
-    side.note("end of keepalives", &end, &[]);
+    side.note("end of the keepalive stream", &end, &[]);
 }
 
 async fn expiry(side: &mut Side) {
@@ -127,7 +127,7 @@ async fn expiry(side: &mut Side) {
     let mut stream = side.open_stream(ask::WATCH, &ask::create(ask::watch("short/", "short0")));
     for n in 0..2 {
         let answer: Result<Option<pb::WatchResponse>, Status> = stream.next_within(EXPIRY).await;
-        side.note(format_args!("watch of keys that expire, {n}"), &answer, &[]);
+        side.note(format_args!("watch response {n} for expiring keys"), &answer, &[]);
     }
     time_to_live(side, 30, true).await;
     leases(side).await;

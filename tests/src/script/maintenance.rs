@@ -1,4 +1,4 @@
-//! Status, hashes, alarms, defragmentation, snapshot, membership list, health, and what a lone member refuses.
+//! Script that exercises status, hashes, alarms, defragmentation, database snapshots, the member list, health checks, and requests that a single-member cluster rejects.
 
 use super::{hash_kv, put, range, seed};
 use crate::ask;
@@ -7,7 +7,7 @@ use api::pb::etcdserverpb as pb;
 use sha2::{Digest, Sha256};
 use tonic::Status;
 
-/// All of it.
+/// Runs the maintenance script.
 pub async fn talk(side: &mut Side) {
     status(side).await;
     seed(side, &[("a", "1"), ("b", "2")]).await;

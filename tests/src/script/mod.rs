@@ -1,4 +1,4 @@
-//! Conversations held with both servers, one fresh server each. Everything a script asks must have one right answer.
+//! Request scripts that run against a fresh Go etcd and a fresh oxetcd. Every request in a script must have a deterministic response.
 
 pub mod auth;
 pub mod concurrency;
@@ -19,40 +19,40 @@ use crate::record::Side;
 use api::pb::etcdserverpb as pb;
 use tonic::Status;
 
-/// Puts without recording: scenery.
+/// Puts setup data without recording the responses.
 pub async fn seed(side: &mut Side, pairs: &[(&str, &str)]) {
     for (key, value) in pairs {
         let done: Result<pb::PutResponse, Status> = side.wire.unary(ask::PUT, &ask::put(key, value)).await;
-        done.unwrap_or_else(|e| panic!("scenery: put {key}: {e}"));
+        done.unwrap_or_else(|e| panic!("setup put of {key} failed: {e}"));
     }
 }
 
-/// Asks a range and records it.
+/// Sends a Range request and records the response.
 pub async fn range(side: &mut Side, request: pb::RangeRequest) {
     let _: Result<pb::RangeResponse, Status> = side.ask(ask::RANGE, request).await;
 }
 
-/// Asks a put and records it.
+/// Sends a Put request and records the response.
 pub async fn put(side: &mut Side, request: pb::PutRequest) {
     let _: Result<pb::PutResponse, Status> = side.ask(ask::PUT, request).await;
 }
 
-/// Asks a delete and records it.
+/// Sends a DeleteRange request and records the response.
 pub async fn delete(side: &mut Side, request: pb::DeleteRangeRequest) {
     let _: Result<pb::DeleteRangeResponse, Status> = side.ask(ask::DELETE, request).await;
 }
 
-/// Asks a transaction and records it.
+/// Sends a Txn request and records the response.
 pub async fn txn(side: &mut Side, request: pb::TxnRequest) {
     let _: Result<pb::TxnResponse, Status> = side.ask(ask::TXN, request).await;
 }
 
-/// Asks a compaction and records it.
+/// Sends a Compact request and records the response.
 pub async fn compact(side: &mut Side, revision: i64) {
     let _: Result<pb::CompactionResponse, Status> = side.ask(ask::COMPACT, ask::compact(revision)).await;
 }
 
-/// Asks for the hash of keys and records it.
+/// Sends a HashKV request and records the response.
 pub async fn hash_kv(side: &mut Side, revision: i64) {
     let _: Result<pb::HashKvResponse, Status> = side.ask(ask::HASH_KV, ask::hash_kv(revision)).await;
 }

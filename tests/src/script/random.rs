@@ -1,6 +1,6 @@
-//! Generated requests: a few keys, every option, wild numbers. The same seed asks both servers the same.
+//! Randomly generated requests on a few keys, with every option and extreme numbers. The same seed sends the same requests to both servers.
 //!
-//! What old versions of Go's get wrong by themselves is left out: [`known_bugs`].
+//! Requests that trigger bugs in old Go etcd versions are avoided. See [`known_bugs`].
 
 use super::{compact, delete, hash_kv, known_bugs, put, range, txn};
 use crate::ask::{self, Op};
@@ -12,14 +12,14 @@ use pb::compare::TargetUnion;
 use tonic::Status;
 
 const KEYS: [&str; 8] = ["a", "aa", "b", "b/1", "b/2", "c", "\u{7f}", "zz"];
-/// Their ids are 1, 2 …
+/// Number of leases that generated requests use. Their IDs start at 1.
 pub const LEASES: i64 = 5;
 const ENDS: [&str; 8] = ["", "\0", "b", "b0", "c", "zz", "a", "zzz"];
 
-/// `count` requests of seed `seed`, for a cluster whose oldest member is of this minor version.
+/// Sends `count` requests generated from `seed`. `oldest` is the minor version of the oldest member in the cluster.
 pub async fn talk(side: &mut Side, seed: u64, count: u64, oldest: &str) {
     let mut rng = Rng::new(seed);
-    // The revision as the answers tell it, so that guesses around it are worth something.
+    // Track the store revision, so that generated revisions fall near the valid range.
     let mut now = 1;
     for _ in 0..count {
         match rng.below(100) {
@@ -160,8 +160,7 @@ fn a_txn(rng: &mut Rng, now: i64, depth: u64) -> pb::TxnRequest {
     ask::txn(compares, success, failure)
 }
 
-/// Go etcd panics when a transaction deletes a key and then puts it with `ignore_value` or `ignore_lease`; ours refuses
-/// that (docs/COMPAT.md). Not a question for both.
+/// Clears `ignore_value` and `ignore_lease` on all puts. Go etcd panics when a transaction deletes a key and then puts it with either flag, whereas oxetcd returns an error (docs/COMPAT.md).
 fn defuse(request: &mut pb::TxnRequest) {
     for op in request.success.iter_mut().chain(&mut request.failure) {
         match &mut op.request {

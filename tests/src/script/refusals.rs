@@ -1,4 +1,4 @@
-//! Oversize and malformed requests, unknown services, wrong metadata.
+//! Script that sends oversized and malformed requests, calls to unknown services, and invalid metadata.
 
 use super::{put, range};
 use crate::ask;
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use tonic::Status;
 
-/// All of it.
+/// Runs the script of invalid requests.
 pub async fn talk(side: &mut Side) {
     sizes(side).await;
     malformed(side).await;
@@ -17,7 +17,7 @@ pub async fn talk(side: &mut Side) {
     range(side, pb::RangeRequest { keys_only: true, ..ask::everything() }).await;
 }
 
-/// Requests and answers here are too long to record whole.
+/// Puts a value of `len` bytes. Records the size instead of the request, which is too large for the transcript.
 async fn brief_put(side: &mut Side, len: usize) {
     let answer: Result<pb::PutResponse, Status> = side.wire.unary(ask::PUT, &ask::put("big", &"x".repeat(len))).await;
     side.note(format_args!("a put of {len} bytes"), &answer, &[]);
@@ -34,7 +34,7 @@ async fn sizes(side: &mut Side) {
             side.wire.unary(ask::TXN, &ask::txn(vec![], ops(n), vec![])).await;
         side.note(format_args!("a txn of {n} puts"), &answer, &[]);
     }
-    // Reads go through no log: only the transport limits them.
+    // Reads are not proposed to raft, so only the gRPC message size limit applies to them.
     let long = "k".repeat(1_700_000);
     let answer: Result<pb::RangeResponse, Status> = side.wire.unary(ask::RANGE, &ask::get(&long)).await;
     side.note("a get of a long key", &answer, &[]);
@@ -42,13 +42,13 @@ async fn sizes(side: &mut Side) {
 
 async fn malformed(side: &mut Side) {
     let cases: [(&str, &'static str, &[u8]); 8] = [
-        ("an unfinished field", ask::RANGE, &[0x0a, 0x05, b'a']),
-        ("a varint without end", ask::PUT, &[0x18, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]),
+        ("a truncated field", ask::RANGE, &[0x0a, 0x05, b'a']),
+        ("an unterminated varint", ask::PUT, &[0x18, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff]),
         ("a wrong wire type", ask::PUT, &[0x0f]),
         ("field number 0", ask::TXN, &[0x02, 0x00]),
         ("text that is not UTF-8", "/etcdserverpb.Maintenance/Downgrade", &[0x12, 0x01, 0xff]),
         ("unknown fields", ask::RANGE, &[0x0a, 0x01, b'a', 0xfa, 0x3e, 0x02, b'h', b'i']),
-        ("nothing", ask::TXN, &[]),
+        ("an empty message", ask::TXN, &[]),
         ("a group", ask::RANGE, &[0x0a, 0x01, b'a', 0xfb, 0x3e, 0xfc, 0x3e]),
     ];
     for (what, path, message) in cases {
@@ -74,7 +74,7 @@ async fn metadata(side: &mut Side) {
         vec![("authorization", "")],
     ] {
         let answer = side.wire.bytes(ask::RANGE, get.clone(), &metadata).await;
-        let text = answer.map_or_else(|e| crate::record::brief(&e), |_| "answered".into());
+        let text = answer.map_or_else(|e| crate::record::brief(&e), |_| "ok".into());
         side.write(format!("{metadata:?}"), text, &[]);
     }
     for (what, metadata) in [("token", vec![("token", "bad.1")]), ("hasleader", vec![("hasleader", "true")])] {
@@ -95,7 +95,7 @@ async fn unknown(side: &mut Side) {
         "/etcdserverpb.kv/range",
     ] {
         let answer = side.wire.bytes(path, Bytes::new(), &[]).await;
-        let text = answer.map_or_else(|e| crate::record::brief(&e), |_| "answered".into());
+        let text = answer.map_or_else(|e| crate::record::brief(&e), |_| "ok".into());
         side.write(path.into(), text, &[]);
     }
     put(side, ask::put("alive", "1")).await;

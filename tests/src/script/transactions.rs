@@ -1,4 +1,4 @@
-//! Txn: compares of all forms, branches, nesting, limits, the duplicate-key rule.
+//! Script that exercises Txn: all comparison forms, branches, nesting, limits and duplicate key detection.
 
 use super::{compact, range, seed, txn};
 use crate::ask::{self, Op};
@@ -7,7 +7,7 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use pb::compare::TargetUnion;
 
-/// All of it.
+/// Runs the transaction script.
 pub async fn talk(side: &mut Side) {
     seed(side, &[("a", "1"), ("b", "2"), ("b", "3"), ("p/1", "x"), ("p/2", "y")]).await;
     compares(side).await;
@@ -42,7 +42,7 @@ async fn compares(side: &mut Side) {
                     ask::txn(vec![compare], vec![], vec![ask::get("a").op()]).op()
                 })
                 .collect();
-            // Nested, so that one question holds eighteen.
+            // Nest the transactions, so that one request covers 18 comparisons.
             txn(side, ask::txn(vec![], ops, vec![])).await;
         }
     }
@@ -119,7 +119,7 @@ async fn limits(side: &mut Side) {
         txn(side, ask::txn(vec![], vec![], gets(n))).await;
         txn(side, ask::txn((0..n).map(|_| ask::present("missing")).collect(), vec![], vec![])).await;
     }
-    // 1 op outside leaves 127 inside.
+    // With a limit of 128 operations, one outer operation leaves 127 for the nested transaction.
     for n in [127, 128] {
         txn(side, ask::txn(vec![], vec![ask::txn(vec![], gets(n), vec![]).op()], vec![])).await;
     }

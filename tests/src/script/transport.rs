@@ -1,4 +1,4 @@
-//! Below gRPC: content types, encodings, deadlines, HTTP/1.1.
+//! Script that exercises the HTTP layer under gRPC: content types, encodings, deadlines and HTTP/1.1.
 
 use crate::ask;
 use crate::http;
@@ -9,7 +9,7 @@ use prost::Message as _;
 const GRPC: (&str, &str) = ("content-type", "application/grpc");
 const TE: (&str, &str) = ("te", "trailers");
 
-/// All of it.
+/// Runs the HTTP transport script.
 pub async fn talk(side: &mut Side) {
     let get = frame(0, &ask::get("a").encode_to_vec());
     let long = "9".repeat(9);
@@ -45,7 +45,7 @@ pub async fn talk(side: &mut Side) {
 fn frame(flag: u8, message: &[u8]) -> Bytes {
     let mut frame = BytesMut::new();
     frame.put_u8(flag);
-    frame.put_u32(u32::try_from(message.len()).expect("a short message"));
+    frame.put_u32(u32::try_from(message.len()).expect("message length should fit in u32"));
     frame.extend_from_slice(message);
     frame.freeze()
 }

@@ -1,4 +1,4 @@
-//! Watch: replay, live events, filters, fragments, progress, cancels and their reasons.
+//! Script that exercises Watch: history replay, live events, filters, fragments, progress notifications, and cancellation with its reasons.
 
 use super::{compact, delete, put, seed, txn};
 use crate::ask::{self, Op};
@@ -8,10 +8,10 @@ use api::pb::etcdserverpb as pb;
 use std::time::Duration;
 use tonic::Status;
 
-/// Long enough for a server that would answer, short enough for the many questions that have no answer.
+/// How long to wait before concluding that the server sends no response. It is kept short because many steps expect none.
 const SILENCE: Duration = Duration::from_millis(300);
 
-/// All of it.
+/// Runs the watch script.
 pub async fn talk(side: &mut Side) {
     seed(side, &[("a", "1"), ("b", "1"), ("a", "2"), ("w/1", "x"), ("w/2", "y")]).await;
     delete(side, ask::delete("b", "")).await;
@@ -28,16 +28,16 @@ pub async fn talk(side: &mut Side) {
 async fn expect(side: &mut Side, stream: &mut Stream, what: &str, count: usize) {
     for n in 0..count {
         let answer: Result<Option<pb::WatchResponse>, Status> = stream.next().await;
-        side.note(format_args!("{what}: answer {n}"), &answer, &[]);
+        side.note(format_args!("{what}: response {n}"), &answer, &[]);
     }
 }
 
 async fn expect_silence(side: &mut Side, stream: &mut Stream, what: &str) {
     let answer: Result<Option<pb::WatchResponse>, Status> = stream.next_within(SILENCE).await;
-    side.note(format_args!("{what}: silence"), &answer, &[]);
+    side.note(format_args!("{what}: no response expected"), &answer, &[]);
 }
 
-/// A stream with one watch, its first `count` answers, then silence.
+/// Opens a stream with one watch, and records its first `count` responses and that no more follow.
 async fn watched(side: &mut Side, request: pb::WatchCreateRequest, count: usize) -> Stream {
     let what = format!("watch {request:?}");
     let mut stream = side.open_stream(ask::WATCH, &ask::create(request));
@@ -134,7 +134,7 @@ async fn several_on_one_stream(side: &mut Side) {
         let id = answer.as_ref().ok().and_then(Option::as_ref).map(|response| response.watch_id);
         both.push((id, format!("{:#?}", answer.map_err(|e| crate::record::brief(&e)))));
     }
-    // Which watch of a stream is served first is nobody's promise.
+    // Sort the responses, because the order between watches on one stream is unspecified.
     both.sort();
     let both: Vec<String> = both.into_iter().map(|(_, answer)| answer).collect();
     side.write("two watches, one event".into(), both.join("\n"), &[]);
@@ -150,7 +150,7 @@ async fn several_on_one_stream(side: &mut Side) {
     put(side, ask::put("s/b", "2")).await;
     expect_silence(side, &mut stream, "after the cancels").await;
     stream.send(&ask::create(pb::WatchCreateRequest { watch_id: 1, ..ask::watch("s/b", "") }));
-    expect(side, &mut stream, "a freed id again", 1).await;
+    expect(side, &mut stream, "reuse of a canceled watch ID", 1).await;
     stream.half_close();
     put(side, ask::put("s/b", "3")).await;
     expect(side, &mut stream, "after half-close", 1).await;
@@ -167,9 +167,9 @@ async fn progress(side: &mut Side) {
     stream.send(&ask::progress());
     expect(side, &mut stream, "progress after a put", 1).await;
     stream.send(&ask::create(pb::WatchCreateRequest { start_revision: 10_000, ..ask::watch("none", "") }));
-    expect(side, &mut stream, "a watch of the future", 1).await;
+    expect(side, &mut stream, "watch from a future revision", 1).await;
     stream.send(&ask::progress());
-    expect_silence(side, &mut stream, "progress with a watch of the future").await;
+    expect_silence(side, &mut stream, "progress with a watch from a future revision").await;
 }
 
 async fn compacted(side: &mut Side) {
@@ -181,7 +181,7 @@ async fn compacted(side: &mut Side) {
     watched(side, pb::WatchCreateRequest { start_revision: 9, prev_kv: true, ..ask::watch("one", "") }, 2).await;
     let mut stream = watched(side, pb::WatchCreateRequest { start_revision: 3, ..ask::watch("one", "") }, 2).await;
     stream.send(&ask::cancel(0));
-    expect(side, &mut stream, "cancel of a watch that compaction ended", 1).await;
+    expect(side, &mut stream, "cancel of a watch already canceled by compaction", 1).await;
 }
 
 async fn fragments(side: &mut Side) {
@@ -193,10 +193,10 @@ async fn fragments(side: &mut Side) {
     for n in 0..7 {
         let answer: Result<pb::PutResponse, Status> =
             side.wire.unary(ask::PUT, &ask::put(&format!("f/{n}"), &value)).await;
-        start = if n == 0 { answer.expect("a large value fits").header.map_or(0, |h| h.revision) } else { start };
+        start = if n == 0 { answer.expect("put of a large value failed").header.map_or(0, |h| h.revision) } else { start };
     }
     brief_events(side, &mut stream, 7).await;
-    // All seven in one replay: more than a response may have.
+    // Replay all seven events at once, which exceeds the size limit of a single response.
     for fragment in [true, false] {
         let replay = pb::WatchCreateRequest { fragment, start_revision: start, ..ask::watch("f/", "f0") };
         let mut stream = side.open_stream(ask::WATCH, &ask::create(replay));
@@ -205,7 +205,7 @@ async fn fragments(side: &mut Side) {
     }
 }
 
-/// Keys, revisions and fragment marks of responses, until `events` came: the values are too long for a record.
+/// Records the keys, revisions and fragment flags of responses until `events` events have arrived. Values are omitted because of their size.
 async fn brief_events(side: &mut Side, stream: &mut Stream, events: usize) {
     let (mut seen, mut text) = (0, String::new());
     while seen < events {
@@ -230,7 +230,7 @@ async fn odd_requests(side: &mut Side) {
     let mut stream = side.open_stream(ask::WATCH, &pb::WatchRequest { request_union: None });
     expect_silence(side, &mut stream, "an empty request").await;
     stream.send(&ask::cancel(0));
-    expect_silence(side, &mut stream, "cancel of nothing").await;
+    expect_silence(side, &mut stream, "cancel of an unknown watch").await;
     stream.send(&ask::create(ask::watch("x", "")));
-    expect(side, &mut stream, "still alive", 1).await;
+    expect(side, &mut stream, "stream is still usable", 1).await;
 }

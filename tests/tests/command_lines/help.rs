@@ -1,4 +1,4 @@
-//! What a tool's help says it can do, and whether the tables do all of it.
+//! Parses a tool's help output and checks that the test tables cover all of its commands and flags.
 
 use crate::table::{Line, Scene};
 use oxetcd_tests::process::stdout_of;
@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::process::Command;
 
-/// A flag of a command: its name with its shorthand, and the word for its value (none: it is switched on).
+/// A flag's long name, shorthand and value type. Boolean flags have no value type.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Flag {
     pub name: String,
@@ -14,17 +14,17 @@ pub struct Flag {
     pub takes: Option<String>,
 }
 
-/// Commands by their words, with their own flags.
+/// Maps each command path, such as `member add`, to its non-global flags.
 pub type Commands = BTreeMap<String, BTreeSet<Flag>>;
 
-/// All commands of a tool, from its help pages.
+/// Collects all commands of a tool by walking its help pages.
 pub fn commands(program: &Path) -> Commands {
     let mut all = Commands::new();
     let mut left = vec![String::new()];
     while let Some(path) = left.pop() {
         let page = stdout_of(Command::new(program).args(path.split_whitespace()).arg("--help"));
         let names = names(&page);
-        // A command that has others does nothing itself.
+        // Record only leaf commands, because a command with subcommands has no action of its own.
         left.extend(names.iter().map(|name| format!("{path} {name}").trim().to_owned()));
         if names.is_empty() {
             all.insert(path, flags(&page));
@@ -33,7 +33,7 @@ pub fn commands(program: &Path) -> Commands {
     all
 }
 
-/// The commands that a help page lists: etcdctl's own page has groups of them, any other a list under its head.
+/// Returns the subcommands listed on a help page. etcdctl's top-level page groups them; other pages list them under `Available Commands:`.
 fn names(page: &str) -> Vec<String> {
     let usage = page.lines().skip_while(|line| !line.starts_with("Usage:"));
     let is_head = |line: &str| line == "Available Commands:" || line == "Key-value commands";
@@ -43,7 +43,7 @@ fn names(page: &str) -> Vec<String> {
     names.filter(|name| name != "help").collect()
 }
 
-/// The flags that a help page lists, without those that all commands have.
+/// Returns the non-global flags listed on a help page.
 pub fn flags(page: &str) -> BTreeSet<Flag> {
     let own = page.lines().take_while(|line| *line != "Global Flags:");
     let flag = |line: &str| {
@@ -58,7 +58,7 @@ pub fn flags(page: &str) -> BTreeSet<Flag> {
     own.filter_map(flag).filter(|flag| flag.name != "--help").collect()
 }
 
-/// A help page without its sentences: names, values and defaults stay.
+/// Removes descriptions and examples from a help page, keeping names, value types and defaults.
 pub fn shape(page: &str) -> String {
     let line = |line: &str| {
         let indented = line.starts_with("  ") && !line.starts_with("  etcd");
@@ -71,7 +71,7 @@ pub fn shape(page: &str) -> String {
             _ => line.to_owned(),
         }
     };
-    // What stands in front of the usage is a sentence, where it is no error.
+    // Everything before the `Usage:` line is description, except for error messages.
     let is_prose = |line: &&str| !line.starts_with("Error:") && !line.starts_with("Unknown");
     let head = page.lines().take_while(|line| !line.starts_with("Usage:")).filter(|line| !is_prose(line));
     let usage = page.lines().skip_while(|line| !line.starts_with("Usage:")).take_while(|line| *line != "Examples:");
@@ -80,7 +80,7 @@ pub fn shape(page: &str) -> String {
     head.chain(usage).chain(behind).map(line).collect::<Vec<_>>().join("\n")
 }
 
-/// What the tables leave out: commands, and flags of commands.
+/// Returns the commands and flags that no test scenario uses.
 pub fn left_out(commands: &Commands, global: &BTreeSet<Flag>, scenes: &[Scene]) -> BTreeSet<String> {
     let mut left: BTreeSet<String> = commands.keys().cloned().collect();
     left.extend(commands.iter().flat_map(|(path, flags)| flags.iter().map(move |f| format!("{path} {}", f.name))));
@@ -99,7 +99,7 @@ pub fn left_out(commands: &Commands, global: &BTreeSet<Flag>, scenes: &[Scene]) 
     left
 }
 
-/// The command that a line calls, by its full name.
+/// Returns the full path of the command that `line` invokes, such as `member add`.
 fn path(line: &Line, commands: &Commands, global: &BTreeSet<Flag>) -> String {
     let mut path = String::new();
     let mut words = line.words.iter();
@@ -127,7 +127,7 @@ fn names_flag(line: &Line, flag: &Flag) -> bool {
     names.any(|name| name == flag.name || Some(name) == flag.short.as_deref())
 }
 
-/// Global flags whose variable no line sets.
+/// Returns the `ETCDCTL_*` environment variables of global flags that no test scenario sets.
 pub fn variables_left_out(global: &BTreeSet<Flag>, scenes: &[Scene]) -> BTreeSet<String> {
     let variable = |flag: &Flag| format!("ETCDCTL_{}", flag.name[2..].to_uppercase().replace('-', "_"));
     let lines = || scenes.iter().flat_map(|scene| &scene.lines);

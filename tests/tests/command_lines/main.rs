@@ -1,9 +1,6 @@
-//! Both command lines against Go's 3.7.5: every command, sub-command and flag, in a table of conversations
-//! (`testdata/command_lines/`), played by Go's tool and by ours. Standard output has to be equal byte by byte, so has the
-//! exit code; standard error without clocks and addresses. Needs `OXETCD_REFERENCE`.
+//! Compares etcdctl and etcdutl with their Go 3.7.5 counterparts. The scenarios in `testdata/command_lines/` cover every command and flag. Stdout and the exit code must match exactly; stderr must match after removing times and addresses. Requires `OXETCD_REFERENCE`.
 //!
-//! Servers of two tools have the same name, token and advertised addresses, hence the same ids. Each line is asked in one
-//! format, drawn in turn; with `OXETCD_FORMATS=all` each is asked in every format.
+//! The two tools' servers use the same name, cluster token and advertised URLs, so their IDs are equal. Each command runs with one output format, chosen round-robin. Set `OXETCD_FORMATS=all` to run each with every format.
 
 mod help;
 mod play;
@@ -22,19 +19,19 @@ use std::process::Command;
 use table::{FORMATS, Line, Scene, scenes};
 use tools::{ask, our_etcdctl, our_etcdutl, words};
 
-/// How often both are asked again where their one server may have moved on between them, or the machine stood still.
+/// Number of retries when the two tools' outputs differ against a shared server, whose state may change between the two runs.
 const REPEATS: usize = 3;
 
-/// How many formats each line is asked in.
+/// Returns the number of output formats to run each command with.
 fn rounds() -> usize {
     match std::env::var("OXETCD_FORMATS").as_deref() {
         Ok("all") => FORMATS.len(),
-        Ok(other) => panic!("OXETCD_FORMATS is {other:?}: it may be `all`"),
+        Ok(other) => panic!("invalid OXETCD_FORMATS value {other:?}: only `all` is supported"),
         Err(_) => 1,
     }
 }
 
-/// What came of the lines.
+/// Results of comparing the two tools' outputs.
 #[derive(Default)]
 struct Tally {
     equal: usize,
@@ -52,7 +49,7 @@ impl Tally {
                 let (typed, input) = (format!("[{}] {} ({typed})", scene.name, line.text), &line.input);
                 self.faults.push(format!("{typed} < {input:?}\n== Go ==\n{theirs:?}== ours ==\n{ours:?}"));
             }
-            (Some(row), true) => self.faults.push(format!("[{}] {}: equal, so it is not {row}", scene.name, line.text)),
+            (Some(row), true) => self.faults.push(format!("[{}] {}: outputs match, but the line is marked as a known difference: {row}", scene.name, line.text)),
         }
     }
 
@@ -63,10 +60,10 @@ impl Tally {
     }
 }
 
-/// A server whose ids are those of any other one that is started like this.
+/// Starts a server. Unless `has_own_ids` is set, it advertises fixed URLs so that its member and cluster IDs are deterministic.
 fn server(folder: &TempDir, has_own_ids: bool) -> Server {
     let mut launch = Launch::new(&our_etcd(), &folder.join("data"));
-    // Passwords are hashed fast, so that tools do not run out of time.
+    // Use the minimum bcrypt cost so that commands do not time out.
     launch.flags.push("--bcrypt-cost=4".to_owned());
     if !has_own_ids {
         let peer = "http://127.0.0.1:2380";
@@ -80,14 +77,14 @@ fn server(folder: &TempDir, has_own_ids: bool) -> Server {
     launch.start()
 }
 
-/// Plays the scenes with these names.
+/// Runs the named scenarios with both etcdctl implementations and compares the outputs.
 fn converse(names: &[&str]) {
     let Some(reference) = Reference::find() else { return };
     let programs = [reference.program("3.7", "etcdctl"), our_etcdctl()];
     let mut tally = Tally::default();
     let all = scenes("etcdctl");
     for name in names {
-        let scene = all.iter().find(|scene| scene.name == *name).unwrap_or_else(|| panic!("no scene [{name}]"));
+        let scene = all.iter().find(|scene| scene.name == *name).unwrap_or_else(|| panic!("no scenario named [{name}]"));
         for round in 0..rounds() {
             if scene.one_server {
                 converse_with_one_server(&programs, scene, round, &mut tally);
@@ -99,7 +96,7 @@ fn converse(names: &[&str]) {
     tally.end(&names.join(", "));
 }
 
-/// Each tool with a server of its own.
+/// Runs a scenario with a separate server for each tool.
 fn converse_apart(programs: &[PathBuf; 2], scene: &Scene, round: usize, tally: &mut Tally) {
     let folders = [TempDir::new("lines-go"), TempDir::new("lines-ours")];
     let servers = folders.each_ref().map(|folder| server(folder, false));
@@ -114,7 +111,7 @@ fn converse_apart(programs: &[PathBuf; 2], scene: &Scene, round: usize, tally: &
     }
 }
 
-/// Both tools with one server.
+/// Runs a scenario with both tools against the same server.
 fn converse_with_one_server(programs: &[PathBuf; 2], scene: &Scene, round: usize, tally: &mut Tally) {
     let folders = [TempDir::new("lines-go"), TempDir::new("lines-ours")];
     let server = server(&folders[0], true);
@@ -127,7 +124,7 @@ fn converse_with_one_server(programs: &[PathBuf; 2], scene: &Scene, round: usize
             continue;
         }
         let [mut theirs, mut ours] = both(&mut sides, line, round);
-        // The server may have moved on between the two, as when it writes its checkpoint.
+        // Retry, because the server's state may change between the two runs, for example when it flushes the backend.
         for _ in 0..REPEATS {
             if theirs == ours || line.marks.differs.is_some() {
                 break;
@@ -138,17 +135,17 @@ fn converse_with_one_server(programs: &[PathBuf; 2], scene: &Scene, round: usize
     }
 }
 
-/// Both tools at the same time.
+/// Runs a command with both tools concurrently. Returns Go's output first.
 fn both(sides: &mut [Side; 2], line: &Line, round: usize) -> [Answer; 2] {
     let [go, ours] = sides;
     std::thread::scope(|scope| {
         let theirs = scope.spawn(|| go.play(line, round));
         let ours = ours.play(line, round);
-        [theirs.join().expect("a tool was played"), ours]
+        [theirs.join().expect("the thread panicked"), ours]
     })
 }
 
-/// An address where nobody listens.
+/// Returns a local address with no listener.
 fn nobody() -> String {
     format!("127.0.0.1:{}", free_ports().0)
 }
@@ -178,7 +175,7 @@ fn words_flags_and_variables() {
     converse(&["words", "flags and variables"]);
 }
 
-/// A server with a past: its snapshots, whole and spoilt, and the directory that it left.
+/// Creates etcdutl's input files: a populated data directory, a valid database snapshot, one without its checksum, and an empty one.
 fn files() -> TempDir {
     let folder = TempDir::new("lines-files");
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
@@ -194,8 +191,8 @@ fn files() -> TempDir {
     says("put last one");
     says("snapshot save image.db");
     server.stop();
-    let image = std::fs::read(folder.join("image.db")).expect("a snapshot");
-    let write = |name: &str, bytes: &[u8]| std::fs::write(folder.join(name), bytes).expect("a file");
+    let image = std::fs::read(folder.join("image.db")).expect("failed to read the file");
+    let write = |name: &str, bytes: &[u8]| std::fs::write(folder.join(name), bytes).expect("failed to write the file");
     write("bare.db", &image[..image.len() - 32]);
     write("empty.db", b"");
     folder
@@ -209,7 +206,7 @@ fn files_of_etcdutl() {
     for scene in &scenes("etcdutl") {
         for round in 0..rounds() {
             let folders = [TempDir::new("lines-go"), TempDir::new("lines-ours")];
-            folders.iter().for_each(|folder| copy_dir(source.path(), folder.path()).expect("a copy"));
+            folders.iter().for_each(|folder| copy_dir(source.path(), folder.path()).expect("failed to copy the directory"));
             let mut sides = [0, 1].map(|n| Side::new(programs[n].clone(), folders[n].path().to_owned(), "", "nobody"));
             for line in &scene.lines {
                 let [theirs, ours] = both(&mut sides, line, round);
@@ -220,10 +217,10 @@ fn files_of_etcdutl() {
     tally.end("etcdutl");
 }
 
-/// What the tables can't hold, with the reason.
+/// Flags and environment variables that the scenarios do not cover, each with the reason.
 const EXCEPTIONS: &[(&str, &str)] = &[
-    ("--discovery-srv", "asks the machine's name server"),
-    ("ETCDCTL_DISCOVERY_SRV", "asks the machine's name server"),
+    ("--discovery-srv", "queries the host's DNS server"),
+    ("ETCDCTL_DISCOVERY_SRV", "queries the host's DNS server"),
 ];
 
 #[test]
@@ -234,7 +231,7 @@ fn the_tables_leave_nothing_out() {
         let (theirs, ours) = (commands(&go), commands(&ours));
         for (path, flags) in &theirs {
             let missing: Vec<_> = ours.get(path).map_or(flags.clone(), |own| flags - own).into_iter().collect();
-            assert!(ours.contains_key(path) && missing.is_empty(), "{tool} {path}: ours lacks {missing:?}");
+            assert!(ours.contains_key(path) && missing.is_empty(), "{tool} {path}: oxetcd lacks {missing:?}");
         }
         let page = if tool == "etcdctl" { "options" } else { "--help" };
         let global = flags(&stdout_of(Command::new(&go).arg(page)));
@@ -247,7 +244,7 @@ fn the_tables_leave_nothing_out() {
             excused.extend(EXCEPTIONS.iter().map(|(what, _)| *what));
         }
         let left: BTreeSet<&str> = left.iter().map(String::as_str).collect();
-        assert_eq!(left, excused, "{tool}: left out by the table, and excused");
+        assert_eq!(left, excused, "{tool}: untested commands and flags differ from the list of exceptions");
     }
 }
 

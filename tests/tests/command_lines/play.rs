@@ -1,4 +1,4 @@
-//! One tool, one folder, one server: plays lines, and gives answers without what must differ from server to server.
+//! Runs a scenario's commands with one tool and normalizes the output so that it can be compared across servers.
 
 use crate::help::shape;
 use crate::table::Line;
@@ -13,12 +13,12 @@ use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// How long a tool may keep what it was asked for.
+/// Maximum time to wait for output from a tool.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// How the value or key `END` looks in the formats.
+/// The `END` marker as plain text, base64 and hex escapes.
 const ENDS: [&[u8]; 3] = [b"END", b"RU5E", br"\x45\x4e\x44"];
 
-/// What a tool answered.
+/// Exit code, stdout and stderr of a command.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Answer {
     pub code: Option<i32>,
@@ -32,37 +32,37 @@ impl std::fmt::Debug for Answer {
     }
 }
 
-/// An id that the server drew, and what stands for it in lines and answers.
+/// A server-generated lease or member ID and its placeholder in commands and output.
 struct Drawn {
     id: u64,
     name: String,
 }
 
-/// One tool and what it works on.
+/// Runs one tool in its working directory against its server.
 pub struct Side {
     program: PathBuf,
     folder: PathBuf,
-    /// Where its server is; empty for a tool without one.
+    /// The server's address. Empty for etcdutl, which needs no server.
     endpoint: String,
-    /// Where nobody listens.
+    /// An address with no listener, substituted for `DEAD` in commands.
     dead: String,
     drawn: Vec<Drawn>,
 }
 
 impl Side {
-    /// A tool that works in a folder, with the server at this endpoint.
+    /// Creates a runner that executes `program` in `dir` against the server at `endpoint`.
     pub fn new(program: PathBuf, folder: PathBuf, endpoint: &str, dead: &str) -> Side {
         Side { program, folder, endpoint: endpoint.to_owned(), dead: dead.to_owned(), drawn: Vec::new() }
     }
 
-    /// Plays a line.
+    /// Runs a command and returns its normalized output.
     pub fn play(&mut self, line: &Line, round: usize) -> Answer {
         let mut raw = self.raw(line, round);
-        // Members are listed by their ids. New members get new ids.
+        // Member lists are sorted by ID. Repeat `member add` until the new member has the highest ID, so that the order is deterministic.
         while line.words.starts_with(&["member".to_owned(), "add".to_owned()]) && self.learn_member() {
             raw = self.raw(line, round);
         }
-        // A format that the command has not fails behind the grant.
+        // Look for new leases even on failure, because an unsupported output format fails only after the lease is granted.
         if line.words.iter().any(|word| word == "grant") {
             self.learn_leases();
         }
@@ -81,7 +81,7 @@ impl Side {
     fn command(&self, line: &Line, round: usize) -> Command {
         let filled = |text: &str| self.filled(text);
         let mut command = Command::new("env");
-        // Whoever runs the tests in the background may ignore SIGINT, and children inherit that.
+        // Reset SIGINT handling, because tests started in the background may ignore it and child processes inherit that.
         command.arg("--default-signal=INT").current_dir(&self.folder);
         command.args(line.variables.iter().map(|(name, value)| format!("{name}={}", filled(value))));
         command.arg(&self.program);
@@ -96,7 +96,7 @@ impl Side {
         command
     }
 
-    /// Longer timeouts than a tool's own, where a line is not about them: the machine may stand still.
+    /// Returns flags that raise the tool's timeouts to tolerate a stalled machine, unless the command sets them itself.
     fn patience(&self, line: &Line) -> Vec<String> {
         let names = |flag: &str| line.words.iter().any(|word| word.starts_with(flag));
         let flags = [("--dial-timeout", "ETCDCTL_DIAL_TIMEOUT"), ("--command-timeout", "ETCDCTL_COMMAND_TIMEOUT")];
@@ -105,13 +105,13 @@ impl Side {
         missing.map(|(flag, _)| format!("{flag}=60s")).collect()
     }
 
-    /// A word with addresses and ids.
+    /// Replaces the address and ID placeholders in an argument with their values.
     fn filled(&self, word: &str) -> String {
         let word = word.replace("ENDPOINT", &self.endpoint).replace("DEAD", &self.dead);
         self.drawn.iter().fold(word, |word, drawn| word.replace(&drawn.name, &format!("{:x}", drawn.id)))
     }
 
-    /// Takes out addresses, drawn ids, clocks, and sentences of help.
+    /// Removes addresses, generated IDs, times and help descriptions from a command's output.
     fn settled(&self, raw: Answer, line: &Line) -> Answer {
         let mut out = raw.out;
         let folder = self.folder.display().to_string();
@@ -141,16 +141,16 @@ impl Side {
         Answer { code: raw.code, out, err }
     }
 
-    /// Standard output of a line of our own, as JSON.
+    /// Runs an auxiliary command and returns its stdout parsed as JSON.
     fn asked(&self, line: &str) -> serde_json::Value {
         let mut command = Command::new(&self.program);
         command.arg(format!("--endpoints={}", self.endpoint)).args(words(line)).arg("--write-out=json");
         serde_json::from_slice(&run_with_input(&mut command, b"").stdout).unwrap_or_default()
     }
 
-    /// Learns the ids of leases that it has not seen.
+    /// Assigns placeholders to the IDs of new leases.
     fn learn_leases(&mut self) {
-        // Where users have to say who they are, root is one.
+        // Also try as root, in case auth is enabled.
         let lists = ["lease list", "--user=root:root lease list"].map(|line| self.asked(line));
         let list = lists.into_iter().find(serde_json::Value::is_object).unwrap_or_default();
         let leases = list["leases"].as_array().map_or(&[][..], Vec::as_slice);
@@ -161,8 +161,7 @@ impl Side {
         }
     }
 
-    /// Learns the id of the member that was added. Answers whether it was removed again, since it is not the greatest: only
-    /// so do both tools' servers list their members in one order, and ids of one length.
+    /// Records the ID of a newly added member. If that ID is not the highest, removes the member and returns `true` so that the caller retries. This gives both servers the same member order and ID length.
     fn learn_member(&mut self) -> bool {
         let list = self.asked("member list");
         let members = list["members"].as_array().map_or(&[][..], Vec::as_slice);
@@ -172,7 +171,7 @@ impl Side {
         if members.iter().filter_map(id_of).any(|other| other > id) {
             let removed = self.asked(&format!("member remove {id:x}"));
             assert!(removed["header"].is_object(), "{removed}");
-            // An id is made of URLs and the second, and one that was removed never comes back.
+            // Wait for the next second, because a member ID is derived from the peer URLs and the current time, and removed IDs cannot be reused.
             let second = || SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
             let removed_in = second();
             while second() == removed_in {
@@ -187,7 +186,7 @@ impl Side {
     }
 }
 
-/// How an id looks in the formats.
+/// Returns an ID encoded as hex, decimal and protobuf varint.
 fn forms(id: u64) -> [Vec<u8>; 3] {
     let mut varint = Vec::new();
     prost::encoding::encode_varint(id, &mut varint);
@@ -209,7 +208,7 @@ fn replaced(bytes: &[u8], from: &[u8], to: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Takes ids out of keys that JSON holds in base64: locks and elections have a lease in their keys.
+/// Removes lease IDs from base64-encoded keys in JSON output. Lock and election keys contain a lease ID.
 fn without_owners(said: &str) -> String {
     const BEFORE: &str = "\"key\":\"";
     let mut parts = said.split(BEFORE);
@@ -222,7 +221,7 @@ fn without_owners(said: &str) -> String {
     })
 }
 
-/// Takes out how long leases go on.
+/// Removes the remaining TTL of leases from the output.
 fn without_remaining(said: &str) -> String {
     ["remaining(", "\"ttl\":", "\"TTL\" : "].iter().fold(said.to_owned(), |said, before| {
         let mut parts = said.split(before);
@@ -231,14 +230,14 @@ fn without_remaining(said: &str) -> String {
     })
 }
 
-/// Runs a tool until it has printed END, or has ended; then interrupts it.
+/// Runs a tool until it prints the `END` marker or exits, then sends it SIGINT.
 fn until_end(command: &mut Command, line: &Line) -> Answer {
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = Guard(piped.spawn().unwrap_or_else(|e| panic!("cannot run {}: {e}", line.text)));
-    let mut stdin = child.0.stdin.take().expect("a pipe");
-    stdin.write_all(line.input.as_bytes()).expect("the tool reads");
-    let mut stdout = child.0.stdout.take().expect("a pipe");
-    let mut stderr = child.0.stderr.take().expect("a pipe");
+    let mut stdin = child.0.stdin.take().expect("stdio should be piped");
+    stdin.write_all(line.input.as_bytes()).expect("write failed");
+    let mut stdout = child.0.stdout.take().expect("stdio should be piped");
+    let mut stderr = child.0.stderr.take().expect("stdio should be piped");
     let (sender, chunks) = mpsc::channel();
     std::thread::spawn(move || {
         let mut chunk = [0; 4096];
@@ -265,10 +264,10 @@ fn until_end(command: &mut Command, line: &Line) -> Answer {
         }
     };
     out.truncate(end);
-    kill_process(Pid::from_child(&child.0), Signal::INT).expect("it is not reaped yet");
-    let code = until("the end of an interrupted tool", || child.0.try_wait().expect("it is ours")).code();
+    kill_process(Pid::from_child(&child.0), Signal::INT).expect("failed to signal the process");
+    let code = until("the tool to exit after SIGINT", || child.0.try_wait().expect("failed to wait for the process")).code();
     drop(stdin);
-    let err = errors.join().expect("reading does not panic");
+    let err = errors.join().expect("the thread panicked");
     Answer { code, out, err }
 }
 
@@ -277,7 +276,7 @@ fn end_of(out: &[u8]) -> Option<usize> {
     ends.min()
 }
 
-/// Ends what it runs.
+/// Kills the child process on drop.
 struct Guard(Child);
 
 impl Drop for Guard {

@@ -1,50 +1,50 @@
-//! The tables of conversations (`testdata/command_lines/*.txt`), and which format each line asks for.
+//! Parses the test scenarios in `testdata/command_lines/*.txt` and selects each command's output format.
 
 use crate::tools::words;
 use oxetcd_tests::places::read_source;
 
-/// All output formats, in the order in which they are drawn.
+/// All output formats, in round-robin order.
 pub const FORMATS: [&str; 5] = ["simple", "json", "fields", "protobuf", "table"];
 
-/// A conversation: its lines build on one another.
+/// A named sequence of commands, each of which may depend on the earlier ones.
 #[derive(Debug)]
 pub struct Scene {
     pub name: String,
-    /// Both tools ask the same server, which they only read.
+    /// Whether both tools share one server. The compared commands must then be read-only.
     pub one_server: bool,
     pub lines: Vec<Line>,
 }
 
-/// How a line is played and judged.
+/// Prefix markers that control how a command is run and its output compared.
 #[derive(Debug, Default)]
 pub struct Marks {
-    /// `+`: makes ready.
+    /// `+`: a setup command, which does not count toward coverage.
     pub makes_ready: bool,
-    /// `~`: has clocks and durations in its answer.
+    /// `~`: the output contains timestamps or durations, which are removed before comparison.
     pub has_clocks: bool,
-    /// `?`: prints help, whose sentences are ours.
+    /// `?`: the command prints help, whose descriptions may differ from Go's.
     pub is_help: bool,
-    /// `>`: goes on for ever.
+    /// `>`: the command runs until it is interrupted.
     pub is_endless: bool,
-    /// `!`: the row of docs/COMPAT.md that says why the answers differ.
+    /// `!`: the outputs are expected to differ. Names the row of docs/COMPAT.md that explains why.
     pub differs: Option<String>,
 }
 
-/// What is typed.
+/// One command of a scenario, with its environment variables and stdin.
 #[derive(Debug)]
 pub struct Line {
     pub marks: Marks,
-    /// As it stands in the table, without marks.
+    /// The command as written in the scenario file, without prefix markers.
     pub text: String,
     pub variables: Vec<(String, String)>,
     pub words: Vec<String>,
     pub input: String,
-    /// Its number in the table, by which its format is drawn.
+    /// The command's position in the scenario file, used to select its output format.
     number: usize,
 }
 
 impl Line {
-    /// The words, with the format of this round where the line names none; it stands in front, or behind all others.
+    /// Returns the command's arguments. Unless the command has a fixed format, adds this round's `--write-out` flag as the first or last argument.
     pub fn typed(&self, round: usize) -> Vec<String> {
         let mut typed = self.words.clone();
         let named = |word: &String| word.starts_with("-w") || word.starts_with("--write-out");
@@ -59,13 +59,13 @@ impl Line {
         typed
     }
 
-    /// A variable of this line.
+    /// Returns the value that this command sets for the environment variable `name`.
     pub fn variable(&self, name: &str) -> Option<&str> {
         self.variables.iter().find(|(n, _)| n == name).map(|(_, value)| value.as_str())
     }
 }
 
-/// The scenes of a table.
+/// Loads the scenarios from `testdata/command_lines/<file>.txt`.
 pub fn scenes(file: &str) -> Vec<Scene> {
     let text = read_source(&format!("tests/testdata/command_lines/{file}.txt"));
     let mut scenes: Vec<Scene> = Vec::new();
@@ -78,7 +78,7 @@ pub fn scenes(file: &str) -> Vec<Scene> {
                 assert!(one_server || kind.is_empty(), "{file}: [{head}]");
                 scenes.push(Scene { name: name.to_owned(), one_server, lines: Vec::new() });
             }
-            None => scenes.last_mut().expect("a scene begins with its name").lines.push(parse(number, line)),
+            None => scenes.last_mut().expect("a scenario must start with a [name] header").lines.push(parse(number, line)),
         }
     }
     scenes

@@ -28,8 +28,8 @@ struct Proxy {
 
 impl Proxy {
     fn start() -> Proxy {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has free ports");
-        let url = format!("http://user:secret@{}", listener.local_addr().expect("it is bound"));
+        let listener = TcpListener::bind("127.0.0.1:0").expect("failed to bind the socket");
+        let url = format!("http://user:secret@{}", listener.local_addr().expect("the socket has no local address"));
         let requests = Arc::<Mutex<Vec<String>>>::default();
         let recorded = requests.clone();
         std::thread::spawn(move || {
@@ -48,7 +48,7 @@ impl Proxy {
             client.read_exact(&mut byte)?;
             header.push(char::from(byte[0]));
         }
-        recorded.lock().expect("no thread panics with the lock").push(header.clone());
+        recorded.lock().expect("the mutex is poisoned").push(header.clone());
         let target = header.split(' ').nth(1).unwrap_or_default().trim_start_matches("http://");
         let port = target.split(['/', ':']).nth(1).and_then(|port| port.parse().ok()).unwrap_or(0);
         let mut server = TcpStream::connect(("127.0.0.1", port))?;
@@ -70,7 +70,7 @@ impl Proxy {
 
     /// Returns the headers received since the last call.
     fn take_requests(&self) -> Vec<String> {
-        std::mem::take(&mut self.requests.lock().expect("no thread panics with the lock"))
+        std::mem::take(&mut self.requests.lock().expect("the mutex is poisoned"))
     }
 
     #[track_caller]
@@ -105,7 +105,7 @@ fn zero_negative_and_tiny_timeouts_do_not_fail_a_command() {
     for flags in [
         "--dial-timeout=0s",
         "--dial-timeout=-1s",
-        // As in Go, this limits only the login.
+        // As in Go etcdctl, the dial timeout applies only to the login.
         "--dial-timeout=1ns",
         "--dial-timeout=0s --user=root:password",
         "--command-timeout=0s",

@@ -1,4 +1,4 @@
-//! HTTP that is unusual but that Go etcd serves.
+//! Tests unusual HTTP requests that Go etcd accepts.
 
 use super::servers;
 use oxetcd_tests::frames::{DATA, GOAWAY, HEADERS, Outcome, RST_STREAM, RawConnection, call, frame, message_frames};
@@ -179,18 +179,18 @@ fn a_watch_whose_connection_ends_counts_as_canceled() {
     }
 }
 
-/// This is what `printf ... | nc -N` does in a health check.
+/// Health checks that use `printf ... | nc -N` half-close the connection right after sending the request.
 #[test]
 fn a_get_is_served_after_the_client_has_closed_its_direction() {
     use std::io::{Read as _, Write as _};
     let folder = TempDir::new("half-close");
     for server in servers(&folder) {
         for _ in 0..5 {
-            let mut stream = std::net::TcpStream::connect(server.client_address()).expect("the server listens");
-            stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").expect("the connection is open");
-            stream.shutdown(std::net::Shutdown::Write).expect("the connection is open");
+            let mut stream = std::net::TcpStream::connect(server.client_address()).expect("failed to connect");
+            stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").expect("write failed");
+            stream.shutdown(std::net::Shutdown::Write).expect("failed to half-close the socket");
             let mut response = String::new();
-            stream.read_to_string(&mut response).expect("a response");
+            stream.read_to_string(&mut response).expect("read failed");
             assert!(response.contains("process_start_time_seconds"), "{response}");
         }
     }

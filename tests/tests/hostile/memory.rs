@@ -1,4 +1,4 @@
-//! Small inputs that make a server hold a lot: metadata, decoded requests, watchers, streams and unread responses.
+//! Tests small inputs that could make the server use a lot of memory: metadata, decoded requests, watchers, streams and unread responses.
 
 use super::{BUDGET_MIB, GROWTH_MAX_KIB, assert_serves};
 use api::pb::etcdserverpb as pb;
@@ -20,7 +20,7 @@ const FUTURE_TOKEN: (&str, &str) = ("token", "x.999999999");
 
 fn gzip(plain: &[u8]) -> Vec<u8> {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::default());
-    encoder.write_all(plain).expect("writing to memory succeeds");
+    encoder.write_all(plain).expect("write failed");
     encoder.finish().expect("writing to memory succeeds")
 }
 
@@ -124,13 +124,13 @@ async fn unread_responses_on_many_connections_take_bounded_memory() {
     let folder = TempDir::new("unread-connections");
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let wire = Wire::connect(&server.client_url()).await;
-    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", &"v".repeat(1 << 20))).await.expect("a put");
+    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", &"v".repeat(1 << 20))).await.expect("put failed");
     let get = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(ask::get("k"))) };
     let txn = ask::txn(vec![], vec![get; 64], vec![]).encode_to_vec();
     let stalled = |_| {
         let mut connection = RawConnection::open(&server.client_address());
         connection.send(&[stream_window(0), call(1, ask::TXN, &[]), message_frames(1, false, &txn, true)].concat());
-        assert!(!connection.until(|frame| frame.kind == HEADERS).ends_stream(), "no read is refused");
+        assert!(!connection.until(|frame| frame.kind == HEADERS).ends_stream(), "reads should not be rejected");
         connection
     };
     let _connections: Vec<_> = (0..40).map(stalled).collect();
@@ -143,10 +143,10 @@ async fn flood_unread(folder: &TempDir, path: &str, request: &[u8]) -> (Server, 
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let wire = Wire::connect(&server.client_url()).await;
     let grant = pb::LeaseGrantRequest { ttl: 3600, id: 1 };
-    let _: pb::LeaseGrantResponse = wire.unary(ask::GRANT, &grant).await.expect("a lease");
+    let _: pb::LeaseGrantResponse = wire.unary(ask::GRANT, &grant).await.expect("lease grant failed");
     for n in 0..8 {
         let put = pb::PutRequest { lease: 1, ..ask::put(&n.to_string().repeat(1 << 20), "v") };
-        let _: pb::PutResponse = wire.unary(ask::PUT, &put).await.expect("a put");
+        let _: pb::PutResponse = wire.unary(ask::PUT, &put).await.expect("put failed");
     }
     let request = |n: u32| [call(2 * n + 1, path, &[]), message_frames(2 * n + 1, false, request, true)].concat();
     let mut connection = RawConnection::open(&server.client_address());
@@ -224,7 +224,7 @@ async fn unread_responses_delay_reads_instead_of_piling_up() {
     let folder = TempDir::new("unread-responses");
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let wire = Wire::connect(&server.client_url()).await;
-    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", &"v".repeat(1_400_000))).await.expect("a put");
+    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("k", &"v".repeat(1_400_000))).await.expect("put failed");
     // Identical Ranges share one response, but Txns do not.
     let get = pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(ask::get("k"))) };
     let txn = ask::txn(vec![], vec![get], vec![]);
@@ -248,6 +248,6 @@ async fn unread_responses_delay_reads_instead_of_piling_up() {
         ended += u32::from(frame.ends_stream());
         ended == READS + 1
     });
-    assert!(bytes > READS as usize * 1_400_000, "every read is served");
+    assert!(bytes > READS as usize * 1_400_000, "some reads were not served");
     assert_within_budget(&server);
 }

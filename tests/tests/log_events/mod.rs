@@ -1,6 +1,6 @@
 //! An operator's session must produce Go etcd's log lines: same message, same level, and at least the same fields.
 //!
-//! `tests/testdata/log_events.txt` lists the lines. The session runs against Go etcd too, which keeps the list honest.
+//! `tests/testdata/log_events.txt` lists the expected lines. The session also runs against Go etcd to validate that list.
 
 use crate::tools::{ask, our_etcdctl, words};
 use oxetcd_tests::cluster::Seats;
@@ -24,10 +24,10 @@ const FLAGS: &[&str] = &[
     "--feature-gates=InitialCorruptCheck=true,CompactHashCheck=true",
 ];
 
-/// One line of the list.
+/// An expected log event from `log_events.txt`.
 struct Event {
     level: String,
-    /// `*` stands for any text.
+    /// The expected message, in which `*` matches any text.
     message: String,
     fields: Vec<String>,
     /// Whether Go etcd 3.7 logs it in this session.

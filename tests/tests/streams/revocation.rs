@@ -25,7 +25,7 @@ async fn call(wire: &Wire, token: &str, path: &'static str, request: impl Messag
 
 async fn login(wire: &Wire, name: &str) -> String {
     let request = pb::AuthenticateRequest { name: name.into(), password: auth::PASSWORD.into() };
-    wire.unary::<_, pb::AuthenticateResponse>(auth::AUTHENTICATE, &request).await.expect("a login").token
+    wire.unary::<_, pb::AuthenticateResponse>(auth::AUTHENTICATE, &request).await.expect("login failed").token
 }
 
 /// Starts a member with the users of [`auth::users`]; `writer` may also read. Authentication is still disabled.
@@ -34,12 +34,12 @@ async fn start(folder: &TempDir, flags: &[&str]) -> (Server, Wire) {
     let side = Side::open(&server).await;
     auth::users(&side).await;
     let wire = Wire::connect(&server.client_url()).await;
-    let _: () = wire.unary(auth::GRANT_ROLE, &auth::held("writer", "reader")).await.expect("a grant");
+    let _: () = wire.unary(auth::GRANT_ROLE, &auth::held("writer", "reader")).await.expect("failed to grant the role");
     (server, wire)
 }
 
 async fn enable(wire: &Wire) {
-    let _: () = wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("auth is enabled");
+    let _: () = wire.unary(auth::ENABLE, &pb::AuthEnableRequest {}).await.expect("failed to enable auth");
 }
 
 /// Makes a call as root with a new token, because every auth change outdates a JWT.
@@ -60,14 +60,14 @@ async fn watch(wire: &Wire, token: &str) -> Stream {
     let metadata = [("token", token)];
     let metadata = if token.is_empty() { &[][..] } else { &metadata };
     let mut stream = wire.stream(ask::WATCH, ask::create(ask::watch("k/a", "")).encode_to_vec().into(), metadata);
-    let created: pb::WatchResponse = stream.next().await.expect("no error").expect("no end");
+    let created: pb::WatchResponse = stream.next().await.expect("the stream failed").expect("the stream ended unexpectedly");
     assert!(created.created && !created.canceled, "{created:?}");
     stream
 }
 
-/// Describes what the watch receives next.
+/// Returns a short description of the watch's next response or error.
 async fn next(stream: &mut Stream) -> String {
-    match stream.next::<pb::WatchResponse>().await.map(|response| response.expect("no end")) {
+    match stream.next::<pb::WatchResponse>().await.map(|response| response.expect("the stream ended unexpectedly")) {
         Ok(response) if response.canceled => response.cancel_reason,
         Ok(response) => format!("{} event", response.events.len()),
         Err(status) => format!("{:?}: {}", status.code(), status.message()),
@@ -107,7 +107,7 @@ async fn watches_end_with_their_access() {
 async fn watches_and_waits_outlive_their_token_but_not_their_permission() {
     let folder = TempDir::new("revoked-waits");
     let (_server, wire) = start(&folder, &[]).await;
-    let _: () = wire.unary(ask::PUT, &ask::put("k/q/first", "v")).await.expect("a put");
+    let _: () = wire.unary(ask::PUT, &ask::put("k/q/first", "v")).await.expect("put failed");
     enable(&wire).await;
     let token = login(&wire, "writer").await;
     let metadata = [("token", token.as_str())];
@@ -118,7 +118,7 @@ async fn watches_and_waits_outlive_their_token_but_not_their_permission() {
     observer.half_close();
     let mut observed = async || {
         let response = observer.next::<elect::LeaderResponse>().await.map_err(|status| status.message().to_owned())?;
-        Ok::<_, String>(response.expect("no end").kv.expect("a key").key)
+        Ok::<_, String>(response.expect("the stream ended unexpectedly").kv.expect("the response has no leader key").key)
     };
     assert_eq!(observed().await, Ok("k/q/first".into()));
     // Disabling authentication forgets all simple tokens, as their expiry would.
@@ -143,8 +143,8 @@ async fn range_snapshot_and_keepalive_streams_end_with_their_access() {
     let folder = TempDir::new("revoked-streams");
     let (server, wire) = start(&folder, &[]).await;
     overwrite(&wire).await;
-    let _: () = wire.unary(auth::GRANT_ROLE, &auth::held("nobody", "root")).await.expect("a grant");
-    let _: () = wire.unary(ask::GRANT, &ask::grant(1, 600)).await.expect("a lease");
+    let _: () = wire.unary(auth::GRANT_ROLE, &auth::held("nobody", "root")).await.expect("failed to grant the role");
+    let _: () = wire.unary(ask::GRANT, &ask::grant(1, 600)).await.expect("lease grant failed");
     enable(&wire).await;
     let (unread, keys) = (Unread::connect(&server.client_address()).await, ask::range("k/", "k0"));
     let token = login(&wire, "reader").await;
@@ -153,7 +153,7 @@ async fn range_snapshot_and_keepalive_streams_end_with_their_access() {
     let snapshot = unread.open(ask::SNAPSHOT, &pb::SnapshotRequest {}, &login(&wire, "nobody").await).await;
     let renewal = pb::LeaseKeepAliveRequest { id: 1 };
     let mut keepalive = wire.stream(ask::KEEP_ALIVE, renewal.encode_to_vec().into(), &[("token", &token)]);
-    keepalive.next::<()>().await.expect("a renewal");
+    keepalive.next::<()>().await.expect("lease keep-alive failed");
     delete_user(&wire, "reader").await;
     revoke_role(&wire, "nobody", "root").await;
     assert_eq!(deleted.finish::<()>().await.1, INVALID_TOKEN);
@@ -178,18 +178,18 @@ async fn a_follower_that_catches_up_by_snapshot_refuses_revoked_tokens() {
     seats.server(late).pause();
     // More than the 512 appends that a leader keeps in flight, so that the paused follower gets none of what follows.
     for _ in 0..520 {
-        call(&wire, &root, ask::PUT, ask::put("other", "v")).await.expect("a put");
+        call(&wire, &root, ask::PUT, ask::put("other", "v")).await.expect("put failed");
     }
     let change =
         pb::AuthUserChangePasswordRequest { name: "reader".into(), password: "new".into(), ..Default::default() };
-    call(&wire, &root, "/etcdserverpb.Auth/UserChangePassword", change).await.expect("a new password");
+    call(&wire, &root, "/etcdserverpb.Auth/UserChangePassword", change).await.expect("failed to change the password");
     for _ in 0..250 {
-        call(&wire, &root, ask::PUT, ask::put("other", "v")).await.expect("a put");
+        call(&wire, &root, ask::PUT, ask::put("other", "v")).await.expect("put failed");
     }
     seats.server(late).signal(rustix::process::Signal::CONT);
     assert!(seats.server(late).wait_for_log("applied snapshot", TIMEOUT), "{}", seats.logs());
     assert_eq!(call(&follower, &old, ask::RANGE, ask::get("k/a")).await.unwrap_err().message(), INVALID_TOKEN);
-    call(&wire, &root, ask::PUT, ask::put("k/a", "v")).await.expect("a put");
+    call(&wire, &root, ask::PUT, ask::put("k/a", "v")).await.expect("put failed");
     assert_eq!(next(&mut revoked).await, format!("Unavailable: {INVALID_TOKEN}"));
     assert!(next(&mut unaffected).await.ends_with(" event"));
 }

@@ -19,10 +19,10 @@ pub struct Unread(h2::client::SendRequest<Bytes>);
 
 impl Unread {
     pub async fn connect(address: &str) -> Unread {
-        let tcp = tokio::net::TcpStream::connect(address).await.expect("the server listens");
+        let tcp = tokio::net::TcpStream::connect(address).await.expect("failed to connect");
         let mut builder = h2::client::Builder::new();
         let (client, connection) =
-            builder.initial_connection_window_size(1 << 30).handshake(tcp).await.expect("HTTP/2");
+            builder.initial_connection_window_size(1 << 30).handshake(tcp).await.expect("HTTP/2 handshake failed");
         tokio::spawn(connection);
         Unread(client)
     }
@@ -33,12 +33,12 @@ impl Unread {
         if !token.is_empty() {
             request = request.header("token", token);
         }
-        let mut client = self.0.clone().ready().await.expect("ready");
-        let (response, mut body) = client.send_request(request.body(()).expect("valid"), false).expect("sent");
-        let length = u32::try_from(message.encoded_len()).expect("a short message").to_be_bytes();
-        body.send_data([&[0], &length[..], &message.encode_to_vec()].concat().into(), true).expect("sent");
-        let mut body = response.await.expect("a response").into_body();
-        let first = body.data().await.unwrap_or_else(|| panic!("{path} was refused")).expect("data");
+        let mut client = self.0.clone().ready().await.expect("the HTTP/2 connection failed");
+        let (response, mut body) = client.send_request(request.body(()).expect("invalid HTTP request"), false).expect("failed to send the request");
+        let length = u32::try_from(message.encoded_len()).expect("the length is out of range").to_be_bytes();
+        body.send_data([&[0], &length[..], &message.encode_to_vec()].concat().into(), true).expect("failed to send the request");
+        let mut body = response.await.expect("expected a response").into_body();
+        let first = body.data().await.unwrap_or_else(|| panic!("{path} was refused")).expect("failed to read the response body");
         Stalled { body, received: first[..].into() }
     }
 }
@@ -52,20 +52,20 @@ pub struct Stalled {
 impl Stalled {
     /// Reads to the end, and returns the messages and `grpc-message`.
     pub async fn finish<A: Message + Default>(mut self) -> (Vec<A>, String) {
-        self.body.flow_control().release_capacity(self.received.len()).expect("it was received");
+        self.body.flow_control().release_capacity(self.received.len()).expect("failed to release flow-control capacity");
         while let Some(data) = self.body.data().await {
-            let data = data.expect("data");
-            self.body.flow_control().release_capacity(data.len()).expect("it was received");
+            let data = data.expect("failed to read the response body");
+            self.body.flow_control().release_capacity(data.len()).expect("failed to release flow-control capacity");
             self.received.extend_from_slice(&data);
         }
         let mut messages = Vec::new();
         while self.received.has_remaining() {
             self.received.advance(1);
             let length = self.received.get_u32() as usize;
-            messages.push(A::decode(self.received.split_to(length)).expect("a message"));
+            messages.push(A::decode(self.received.split_to(length)).expect("failed to decode the message"));
         }
-        let trailers = self.body.trailers().await.expect("the stream ends").expect("trailers");
-        let text = trailers.get("grpc-message").map_or("", |text| text.to_str().expect("ASCII"));
+        let trailers = self.body.trailers().await.expect("failed to read the trailers").expect("the response has no trailers");
+        let text = trailers.get("grpc-message").map_or("", |text| text.to_str().expect("grpc-message is not ASCII"));
         (messages, text.replace("%20", " "))
     }
 }
@@ -75,8 +75,8 @@ pub async fn overwrite(wire: &Wire) -> i64 {
     let (value, mut revision) = ("v".repeat(10_000), 0);
     for first in (0..KEYS).step_by(100) {
         let puts = (first..first + 100).map(|n| ask::put(&format!("k/{n:03}"), &value).op()).collect();
-        let written: pb::TxnResponse = wire.unary(ask::TXN, &ask::txn(vec![], puts, vec![])).await.expect("a write");
-        revision = written.header.expect("a header").revision;
+        let written: pb::TxnResponse = wire.unary(ask::TXN, &ask::txn(vec![], puts, vec![])).await.expect("put failed");
+        revision = written.header.expect("missing response header").revision;
     }
     revision
 }
@@ -85,7 +85,7 @@ pub async fn overwrite(wire: &Wire) -> i64 {
 async fn churn(wire: &Wire, rounds: usize) {
     for _ in 0..rounds {
         let compact = pb::CompactionRequest { revision: overwrite(wire).await, physical: true };
-        let _: pb::CompactionResponse = wire.unary(ask::COMPACT, &compact).await.expect("a compaction");
+        let _: pb::CompactionResponse = wire.unary(ask::COMPACT, &compact).await.expect("compaction failed");
     }
 }
 
@@ -97,7 +97,7 @@ async fn start(folder: &TempDir) -> (Server, Wire) {
 }
 
 fn assert_complete(mut snapshot: Vec<pb::SnapshotResponse>) {
-    let digest = snapshot.pop().expect("a digest").blob;
+    let digest = snapshot.pop().expect("the snapshot stream has no digest").blob;
     let image: Vec<u8> = snapshot.iter().map(|message| &message.blob[..]).collect::<Vec<_>>().concat();
     assert!(image.len() > KEYS * 10_000 && Sha256::digest(&image)[..] == digest);
 }
@@ -107,14 +107,14 @@ async fn unread_streams_take_no_threads_and_do_not_block_a_backup() {
     let folder = TempDir::new("unread-many");
     let (server, wire) = start(&folder).await;
     let (unread, mut stalled) = (Unread::connect(&server.client_address()).await, Vec::new());
-    let threads = || std::fs::read_dir(format!("/proc/{}/task", server.pid())).expect("it runs").count();
+    let threads = || std::fs::read_dir(format!("/proc/{}/task", server.pid())).expect("failed to list the directory").count();
     let before = threads();
     for _ in 0..300 {
         stalled.push(unread.open(ask::RANGE_STREAM, &ask::everything(), "").await);
     }
     assert!(threads() < before + 10, "{before} threads became {}", threads());
     let (snapshot, end) = wire.collect(ask::SNAPSHOT, &pb::SnapshotRequest {}).await;
-    end.expect("a backup");
+    end.expect("the snapshot stream failed");
     assert_complete(snapshot);
 
     let small = |wire: Wire| async move {
@@ -123,10 +123,10 @@ async fn unread_streams_take_no_threads_and_do_not_block_a_backup() {
         end.map(|()| chunks.into_iter().flat_map(|chunk| chunk.range_response).map(|r| r.kvs.len()).sum::<usize>())
     };
     let calls: tokio::task::JoinSet<_> = std::iter::repeat_n(wire.clone(), 500).map(small).collect();
-    assert!(calls.join_all().await.into_iter().all(|keys| keys.expect("no refusal") == 3));
+    assert!(calls.join_all().await.into_iter().all(|keys| keys.expect("the request was rejected") == 3));
 
     // Later writes are not part of a stream that has started.
-    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("later", "v")).await.expect("a put");
+    let _: pb::PutResponse = wire.unary(ask::PUT, &ask::put("later", "v")).await.expect("put failed");
     let (chunks, error) = stalled.remove(0).finish::<pb::RangeStreamResponse>().await;
     let keys = chunks.into_iter().flat_map(|chunk| chunk.range_response).flat_map(|chunk| chunk.kvs).count();
     assert_eq!((keys, error.as_str()), (KEYS, ""));
@@ -169,14 +169,14 @@ async fn unread_streams_do_not_stall_other_clients_of_a_proxy() {
     let proxy = proxy_of(&server);
     let (unread, mut stalled) = (Unread::connect(proxy.address()).await, Vec::new());
     let calls = async {
-        // Each fills its 1 MiB window on the proxy's one connection to the member.
+        // Each stalled stream fills its 1 MiB window on the proxy's single connection to the member.
         for _ in 0..16 {
             stalled.push(unread.open(ask::RANGE_STREAM, &ask::everything(), "").await);
         }
         Wire::connect(&proxy.url()).await.unary::<_, pb::RangeResponse>(ask::RANGE, &ask::everything()).await
     };
     let all = tokio::time::timeout(TIMEOUT, calls).await.expect("the proxy is not stalled");
-    assert_eq!(all.expect("a range").kvs.len(), KEYS);
+    assert_eq!(all.expect("range request failed").kvs.len(), KEYS);
 }
 
 pub fn proxy_of(server: &Server) -> Proxy {

@@ -20,8 +20,8 @@ pub const OBSERVE: &str = "/v3electionpb.Election/Observe";
 pub async fn until_exists(wire: &Wire, metadata: Metadata<'_>, key: &str, exists: bool) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let found = wire.bytes(ask::RANGE, ask::get(key).encode_to_vec().into(), metadata).await.expect("a range");
-        if pb::RangeResponse::decode(found).expect("a response").kvs.is_empty() != exists {
+        let found = wire.bytes(ask::RANGE, ask::get(key).encode_to_vec().into(), metadata).await.expect("range request failed");
+        if pb::RangeResponse::decode(found).expect("expected a response").kvs.is_empty() != exists {
             return;
         }
         assert!(Instant::now() < deadline, "{key} should exist: {exists}");
@@ -30,7 +30,7 @@ pub async fn until_exists(wire: &Wire, metadata: Metadata<'_>, key: &str, exists
 
 /// Grants `lease`, calls Lock or Campaign on the name `k/q` with it, and returns once the key `k/q/LEASE` is queued.
 pub async fn enqueue(wire: &Wire, metadata: Metadata<'_>, path: &'static str, lease: i64) -> Stream {
-    wire.bytes(ask::GRANT, ask::grant(lease, 600).encode_to_vec().into(), metadata).await.expect("a lease");
+    wire.bytes(ask::GRANT, ask::grant(lease, 600).encode_to_vec().into(), metadata).await.expect("lease grant failed");
     // A CampaignRequest without a value has the same encoding.
     let request = lock::LockRequest { name: "k/q".into(), lease };
     let mut call = wire.stream(path, request.encode_to_vec().into(), metadata);
@@ -39,9 +39,9 @@ pub async fn enqueue(wire: &Wire, metadata: Metadata<'_>, path: &'static str, le
     call
 }
 
-/// Returns whether the call won, or its error message.
+/// Returns `Ok` if the call acquired the lock or won the election, and its error message otherwise.
 pub async fn outcome(mut call: Stream) -> Result<(), String> {
-    call.next::<()>().await.map(|won| won.expect("a response")).map_err(|status| status.message().to_owned())
+    call.next::<()>().await.map(|won| won.expect("expected a response")).map_err(|status| status.message().to_owned())
 }
 
 async fn call(wire: &Wire, path: &'static str, request: impl prost::Message) -> Bytes {
@@ -76,7 +76,7 @@ async fn a_waiter_that_loses_its_key_never_wins() {
         assert_eq!(outcome(recreated).await, Err(lost.into()));
         assert_eq!(outcome(last).await, Ok(()));
 
-        // The failure does not wait for the holder.
+        // A waiter fails as soon as its lease is revoked, even while the holder still has the lock or leadership.
         let waiter = enqueue(&wire, &[], path, 6).await;
         revoke(&wire, 6).await;
         assert_eq!(outcome(waiter).await, Err(lost.into()));
@@ -89,19 +89,19 @@ async fn proclaim_neither_creates_a_leader_nor_detaches_its_lease() {
     let server = Launch::new(&our_etcd(), &folder.join("data")).start();
     let wire = Wire::connect(&server.client_url()).await;
     let won: elect::CampaignResponse = enqueue(&wire, &[], CAMPAIGN, 1).await.next().await.unwrap().unwrap();
-    let leader = won.leader.expect("a leader key");
+    let leader = won.leader.expect("the response has no leader key");
     let proclaim = async |leader| {
         let request = elect::ProclaimRequest { leader: Some(leader), value: "v".into() };
         wire.unary::<_, ()>("/v3electionpb.Election/Proclaim", &request).await.map_err(|e| e.message().to_owned())
     };
     assert_eq!(proclaim(elect::LeaderKey { lease: 0, ..leader.clone() }).await, Ok(()));
     revoke(&wire, 1).await;
-    let left: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("a range");
+    let left: pb::RangeResponse = wire.unary(ask::RANGE, &ask::everything()).await.expect("range request failed");
     assert_eq!(left.count, 0);
     assert_eq!(proclaim(elect::LeaderKey { lease: 0, rev: 0, ..leader }).await, Err("election: not leader".into()));
 }
 
-/// The follower misses the handover and the compaction, so its watchers find their history gone.
+/// The paused member misses the change of election leader and the compaction, so its internal watches resume at a compacted revision.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn waits_survive_a_leader_change_and_a_compaction() {
     let folder = TempDir::for_cluster("waiters-cluster");
@@ -114,19 +114,19 @@ async fn waits_survive_a_leader_change_and_a_compaction() {
     let mut observer = there.stream(OBSERVE, elect::LeaderRequest { name: "k/q".into() }.encode_to_vec().into(), &[]);
     observer.half_close();
     let mut observed = async || {
-        observer.next::<elect::LeaderResponse>().await.expect("no error").expect("no end").kv.expect("a key").key
+        observer.next::<elect::LeaderResponse>().await.expect("the stream failed").expect("the stream ended unexpectedly").kv.expect("the response has no leader key").key
     };
     assert_eq!(observed().await, "k/q/first");
     seats.server(paused).pause();
     seats.leader_among(&[(paused + 1) % 3, (paused + 2) % 3]).await;
     call(&other, ask::DELETE, ask::delete("k/q/first", "")).await;
-    // More entries than a leader keeps in memory.
+    // Write more raft log entries than a leader retains, to force a database snapshot.
     let mut revision = 0;
     for _ in 0..250 {
         let put = ask::txn(vec![], vec![ask::put("other", "v").op()], vec![]);
         revision = pb::TxnResponse::decode(call(&other, ask::TXN, put).await).unwrap().header.unwrap().revision;
     }
-    // A repeated compaction is refused, which is fine.
+    // Ignore the result, because a retried compaction fails if the first attempt succeeded.
     drop(other.unary::<_, ()>(ask::COMPACT, &ask::compact(revision)).await);
     seats.server(paused).signal(rustix::process::Signal::CONT);
     assert_eq!(outcome(waiter).await, Ok(()), "{}", seats.logs());

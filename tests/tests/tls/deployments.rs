@@ -155,7 +155,7 @@ fn a_client_may_offer_only_p521_for_key_exchange() {
     }
 }
 
-/// Adds `MODE PATH` for everything below `folder`. Numbered files are listed by their extension.
+/// Adds `MODE PATH` for every entry under `dir`. Numbered files are listed by their extension.
 fn list_modes(folder: &Path, prefix: &str, modes: &mut BTreeSet<String>) {
     for entry in std::fs::read_dir(folder).unwrap().map(Result::unwrap) {
         let (name, metadata) = (entry.file_name().into_string().unwrap(), entry.metadata().unwrap());

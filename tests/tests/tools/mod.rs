@@ -1,6 +1,5 @@
-//! What the tests of the command-line tools share: our tools, command lines as people type them, and answers without
-//! what differs from run to run.
-#![allow(dead_code, reason = "each test uses a part of it")]
+//! Shared helpers for testing the command-line tools: locating binaries, running commands and normalizing their output.
+#![allow(dead_code, reason = "each test binary uses only some of these helpers")]
 
 use oxetcd_tests::places::built;
 use oxetcd_tests::process::{run_with_input, text};
@@ -12,12 +11,12 @@ use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-/// Our `etcdctl`, built now, as the profile and target folder of this test have it.
+/// Builds oxetcd's `etcdctl` with this test's profile and target directory, and returns its path.
 pub fn our_etcdctl() -> PathBuf {
     tools().join("etcdctl")
 }
 
-/// Our `etcdutl`.
+/// Builds oxetcd's `etcdutl` and returns its path.
 pub fn our_etcdutl() -> PathBuf {
     tools().join("etcdutl")
 }
@@ -27,7 +26,7 @@ fn tools() -> PathBuf {
     BUILT.get_or_init(|| built(&["etcdctl", "etcdutl"])).clone()
 }
 
-/// Words of a line; single quotes hold blanks.
+/// Splits a command line into arguments at spaces outside single quotes.
 pub fn words(line: &str) -> Vec<String> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -46,7 +45,7 @@ pub fn words(line: &str) -> Vec<String> {
     words
 }
 
-/// What a tool said: exit code, standard output, standard error.
+/// Exit code, stdout and stderr of a tool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Said {
     pub code: Option<i32>,
@@ -54,9 +53,9 @@ pub struct Said {
     pub err: String,
 }
 
-/// Runs a tool in a folder, with variables and input.
+/// Runs a tool in `dir` with the given environment variables, arguments and stdin.
 pub fn ask(program: &Path, folder: &Path, variables: &[(&str, &str)], arguments: &[String], input: &[u8]) -> Said {
-    // The harness takes the caller's ETCD* variables away; the ones of this test go through `env`.
+    // Pass the variables through `env`, because the harness removes `ETCD*` variables from the command.
     let mut command = Command::new("env");
     command.current_dir(folder).args(variables.iter().map(|(name, value)| format!("{name}={value}")));
     command.arg(program).args(arguments);
@@ -64,18 +63,18 @@ pub fn ask(program: &Path, folder: &Path, variables: &[(&str, &str)], arguments:
     Said { code: output.status.code(), out: text(&output.stdout), err: text(&output.stderr) }
 }
 
-/// The signal that ends who writes to nobody.
+/// Number of the signal that a process receives when it writes to a closed pipe.
 pub const SIGPIPE: i32 = 13;
 
-/// The signal that ends a tool whose output nobody reads.
+/// Runs a tool with closed pipes as stdout and stderr. Returns the signal that killed it, if any.
 pub fn unread(program: &Path, folder: &Path, line: &str) -> Option<i32> {
-    let unread = || std::io::pipe().expect("a pipe").1;
+    let unread = || std::io::pipe().expect("failed to create a pipe").1;
     let mut command = Command::new(program);
     command.current_dir(folder).args(words(line)).stdin(Stdio::null()).stdout(unread()).stderr(unread());
-    command.status().expect("the tool runs").signal()
+    command.status().expect("failed to run the command").signal()
 }
 
-/// What tools print while members elect a leader, which on a machine that stalls they may do at any moment.
+/// Transient errors during a leader election, which a machine stall can trigger at any time.
 const BETWEEN_LEADERS: [&str; 4] = [
     "context deadline exceeded",
     "etcdserver: leader changed",
@@ -83,8 +82,7 @@ const BETWEEN_LEADERS: [&str; 4] = [
     "etcdserver: request timed out",
 ];
 
-/// What a tool said, asked again where it failed since leaders changed: for a member of a cluster, where that is not what
-/// the test is about.
+/// Runs a command, retrying on errors caused by a leader election. Use it in cluster tests that are not about elections.
 pub fn insist(mut run: impl FnMut() -> Said) -> Said {
     let end = Instant::now() + PATIENCE;
     loop {
@@ -96,9 +94,9 @@ pub fn insist(mut run: impl FnMut() -> Said) -> Said {
     }
 }
 
-/// What a `member add` prints that is given again while it comes too early: connections count when they have stood for 5 s.
+/// Runs `member add` and returns its stdout. Retries on `unhealthy cluster`, which occurs until the peers have been connected for 5 s.
 pub fn added(mut add: impl FnMut() -> Said) -> String {
-    until("a member more", || {
+    until("member add to succeed", || {
         let said = add();
         let early = said.err.contains("unhealthy cluster");
         assert!(early || said.code == Some(0), "{said:?}");
@@ -106,29 +104,29 @@ pub fn added(mut add: impl FnMut() -> Said) -> String {
     })
 }
 
-/// The ids in the rows of a table of members.
+/// Parses the member IDs from the output of `member list -w table`.
 pub fn ids(table: &str) -> Vec<u64> {
     let cell = |line: &str| line.split(['│', '|']).nth(1).map(|cell| cell.trim().to_owned());
     table.lines().filter_map(|line| u64::from_str_radix(&cell(line)?, 16).ok()).collect()
 }
 
-/// The endpoint of the leader, if one of these is: from what `endpoint status -w json` prints.
+/// Returns the leader's endpoint, if present, from the output of `endpoint status -w json`.
 pub fn leader(statuses: &str) -> Option<String> {
-    let statuses: Vec<serde_json::Value> = serde_json::from_str(statuses).expect("JSON");
+    let statuses: Vec<serde_json::Value> = serde_json::from_str(statuses).expect("invalid JSON");
     let leads = |status: &serde_json::Value| status["leader"] == status["header"]["member_id"];
     let found = statuses.iter().find(|entry| leads(&entry["Status"]))?;
-    Some(found["Endpoint"].as_str().expect("a text").to_owned())
+    Some(found["Endpoint"].as_str().expect("expected a JSON string").to_owned())
 }
 
-/// What begins a line that our etcdctl adds to etcd's own.
+/// Prefix of the hint lines that oxetcd's tools add to Go's error output.
 pub const HINT: &str = "hint: ";
 
-/// A text without the lines that tell what to do: Go's tool has none.
+/// Removes hint lines, which Go's tools do not print.
 pub fn without_hints(said: &str) -> String {
     said.split_inclusive('\n').filter(|line| !line.starts_with(HINT)).collect()
 }
 
-/// Takes out hints, ids, clocks, durations and addresses. `names`: texts of this run and what they stand for.
+/// Removes hints and masks IDs, timestamps, durations and addresses. `names` maps run-specific strings to placeholders.
 pub fn plain(said: &str, names: &[(String, &str)]) -> String {
     let mut said = without_hints(said);
     for (text, name) in names {
@@ -147,7 +145,7 @@ pub fn plain(said: &str, names: &[(String, &str)]) -> String {
         }
         out += plain_word(&word);
         word.clear();
-        // Tables are as wide as their widest id.
+        // Collapse padding and borders, because a table's width depends on its longest ID.
         if !(out.ends_with(c) && matches!(c, '─' | ' ')) {
             out.push(c);
         }
@@ -159,7 +157,7 @@ pub fn plain(said: &str, names: &[(String, &str)]) -> String {
 fn plain_word(word: &str) -> &str {
     const ID_DIGITS: usize = 14;
     let is_id = word.len() >= ID_DIGITS && word.bytes().all(|b| b.is_ascii_hexdigit());
-    // It may end a sentence.
+    // Ignore a trailing period, because a duration may end a sentence.
     let length = word.trim_end_matches('.');
     let number = length.trim_end_matches(['m', 'µ', 'n', 's']);
     let is_duration = number.len() < length.len() && number.contains('.') && number.parse::<f64>().is_ok();
@@ -170,7 +168,7 @@ fn plain_word(word: &str) -> &str {
     }
 }
 
-/// Empties what stands between `before` and the next `after`.
+/// Removes the text between each `before` and the next `after`.
 fn between(text: &str, before: &str, after: &str) -> String {
     let mut out = String::new();
     let mut rest = text;
@@ -182,8 +180,7 @@ fn between(text: &str, before: &str, after: &str) -> String {
     out + rest
 }
 
-/// What etcdutl said, its standard error without clocks, without the lines of Go's page store, without Go's traces of
-/// its stack, and without the warning that ours adds to a restore.
+/// Removes timestamps, bbolt log lines, Go stack traces, hints and oxetcd's restore warning from etcdutl's stderr.
 pub fn told(said: Said) -> Said {
     let is_trace = |line: &str| {
         line.starts_with('\t')
@@ -198,16 +195,16 @@ pub fn told(said: Said) -> Said {
     Said { err: lines.collect::<Vec<_>>().join("\n"), ..said }
 }
 
-/// A tool that goes on until it is told to stop.
+/// A long-running tool process, which is killed on drop.
 pub struct Running {
     child: Child,
     lines: std::io::Lines<BufReader<std::process::ChildStdout>>,
 }
 
 impl Running {
-    /// Starts it, asking this endpoint.
+    /// Starts `program` with the arguments in `line`, connected to `endpoint`.
     pub fn start(program: &Path, endpoint: &str, line: &str) -> Running {
-        // Whoever runs the tests in the background may ignore SIGINT, and children inherit that.
+        // Reset SIGINT handling, because tests started in the background may ignore it and child processes inherit that.
         let mut child = Command::new("env")
             .arg("--default-signal=INT")
             .arg(program)
@@ -217,31 +214,31 @@ impl Running {
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
             .spawn()
-            .expect("the tool runs");
-        let lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
+            .expect("failed to run the command");
+        let lines = BufReader::new(child.stdout.take().expect("stdio should be piped")).lines();
         Running { child, lines }
     }
 
-    /// Writes to its standard input.
+    /// Writes `text` to the tool's stdin.
     pub fn types(&mut self, text: &str) {
-        let stdin = self.child.stdin.as_mut().expect("a pipe");
-        stdin.write_all(text.as_bytes()).expect("the tool reads");
+        let stdin = self.child.stdin.as_mut().expect("stdio should be piped");
+        stdin.write_all(text.as_bytes()).expect("write failed");
     }
 
-    /// The next line of its standard output.
+    /// Reads the next line of the tool's stdout.
     pub fn next(&mut self) -> String {
-        self.lines.next().expect("a line").expect("text")
+        self.lines.next().expect("an expected output line is missing").expect("failed to read UTF-8 text")
     }
 
-    /// The next lines.
+    /// Reads the next `count` lines of the tool's stdout.
     pub fn take(&mut self, count: usize) -> Vec<String> {
         (0..count).map(|_| self.next()).collect()
     }
 
-    /// Ends it with SIGINT. Answers its exit code.
+    /// Sends SIGINT and returns the tool's exit code, or `None` if the signal killed it.
     pub fn interrupt(mut self) -> Option<i32> {
-        kill_process(Pid::from_child(&self.child), Signal::INT).expect("it runs");
-        self.child.wait().expect("it ends").code()
+        kill_process(Pid::from_child(&self.child), Signal::INT).expect("failed to signal the process");
+        self.child.wait().expect("failed to wait for the process").code()
     }
 }
 
@@ -252,16 +249,16 @@ impl Drop for Running {
     }
 }
 
-/// How long [`until`] tries.
+/// Maximum time that the polling and retry helpers keep trying.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Asks again and again until there is an answer.
+/// Calls `poll` until it returns a value. Panics on timeout.
 pub fn until<T>(what: &str, mut answer: impl FnMut() -> Option<T>) -> T {
     let end = Instant::now() + PATIENCE;
     loop {
         if let Some(answer) = answer() {
             return answer;
         }
-        assert!(Instant::now() < end, "{what}: not within {PATIENCE:?}");
+        assert!(Instant::now() < end, "timed out after {PATIENCE:?} waiting for {what}");
     }
 }

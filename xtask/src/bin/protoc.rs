@@ -1,5 +1,4 @@
-//! What `prost-build` asks of `protoc`, in Rust: a file descriptor set from proto files. It lets crates whose build
-//! scripts call `protoc` be built on a machine without it (`PROTOC=target/debug/protoc`).
+//! A minimal `protoc` replacement that compiles proto files to a file descriptor set for `prost-build`. It lets crates with build scripts that call `protoc` build without it installed (`PROTOC=target/debug/protoc`).
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -19,9 +18,9 @@ fn run() -> Result<(), Box<dyn std::error::Error>> {
     let mut words = std::env::args().skip(1);
     while let Some(word) = words.next() {
         match word.as_str() {
-            // prost-build always asks for both, and protox always gives them.
+            // Ignore these flags: imports and source info are always included.
             "--include_imports" | "--include_source_info" | "--experimental_allow_proto3_optional" => {}
-            "-I" | "--proto_path" => includes.push(PathBuf::from(words.next().ok_or("-I needs a folder")?)),
+            "-I" | "--proto_path" => includes.push(PathBuf::from(words.next().ok_or("-I needs a directory")?)),
             "-o" => out = Some(PathBuf::from(words.next().ok_or("-o needs a file")?)),
             "--version" => {
                 println!("libprotoc 29.0");

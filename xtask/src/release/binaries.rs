@@ -1,13 +1,13 @@
-//! The three programs: built for a machine, or read from a folder; what they need of the C library.
+//! Builds or loads the release binaries and determines their C library requirements.
 
 use crate::Result;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The programs of a release.
+/// Names of the binaries in a release.
 pub const NAMES: [&str; 3] = ["etcd", "etcdctl", "etcdutl"];
 
-/// A machine, by Go's and Debian's name for it.
+/// A CPU architecture, named as in Go and Debian.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Arch {
     Amd64,
@@ -15,25 +15,25 @@ pub enum Arch {
 }
 
 impl Arch {
-    /// By its name.
+    /// Parses the value of `--arch`.
     pub fn parse(name: &str) -> Result<Arch> {
         match name {
             "amd64" => Ok(Arch::Amd64),
             "arm64" => Ok(Arch::Arm64),
-            _ => Err(format!("--arch {name}: releases are made for amd64, arm64").into()),
+            _ => Err(format!("--arch {name}: supported architectures are amd64, arm64").into()),
         }
     }
 
-    /// The machine this runs on.
+    /// Returns the host's architecture.
     pub fn here() -> Result<Arch> {
         match std::env::consts::ARCH {
             "x86_64" => Ok(Arch::Amd64),
             "aarch64" => Ok(Arch::Arm64),
-            other => Err(format!("this machine is {other}; name one that releases are made for: --arch amd64").into()),
+            other => Err(format!("unsupported host architecture {other}; select a supported one, such as --arch amd64").into()),
         }
     }
 
-    /// `amd64`, `arm64`.
+    /// Returns the architecture's name: `amd64` or `arm64`.
     pub fn name(self) -> &'static str {
         match self {
             Arch::Amd64 => "amd64",
@@ -55,20 +55,20 @@ impl Arch {
         }
     }
 
-    /// Whether its programs run here.
+    /// Returns whether binaries for this architecture run on the host.
     pub fn runs_here(self) -> bool {
         Arch::here().is_ok_and(|here| here == self)
     }
 }
 
-/// How a build knows which code runs most (profile-guided optimisation).
+/// The profile-guided optimization (PGO) mode of a build.
 #[derive(Clone, Copy, Debug)]
 pub enum Guide<'a> {
-    /// It guesses.
+    /// Builds without profile-guided optimization.
     None,
-    /// It makes a server that counts what runs.
+    /// Builds an instrumented server that records a profile.
     Count,
-    /// By what such a server has counted: an absolute path.
+    /// Optimizes with the profile at this absolute path.
     Profile(&'a Path),
 }
 
@@ -82,7 +82,7 @@ impl Guide<'_> {
     }
 }
 
-/// The programs, as bytes, and where they are.
+/// The contents of the release binaries and the directory that holds them.
 #[derive(Debug)]
 pub struct Binaries {
     pub dir: PathBuf,
@@ -90,7 +90,7 @@ pub struct Binaries {
 }
 
 impl Binaries {
-    /// Programs that were built before.
+    /// Loads previously built binaries from `dir`.
     pub fn read(dir: &Path) -> Result<Binaries> {
         let read = |name: &'static str| match std::fs::read(dir.join(name)) {
             Ok(bytes) => Ok((name, bytes)),
@@ -100,12 +100,12 @@ impl Binaries {
         Ok(Binaries { dir: dir.to_owned(), files })
     }
 
-    /// Names and bytes.
+    /// Returns the name and contents of each binary.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, &[u8])> {
         self.files.iter().map(|(name, bytes)| (*name, bytes.as_slice()))
     }
 
-    /// What one of them prints.
+    /// Runs one of the binaries and returns its stdout.
     pub fn says(&self, name: &str, words: &[&str]) -> Result<Vec<u8>> {
         let program = self.dir.join(name);
         let said = Command::new(&program).args(words).output().map_err(|e| format!("{}: {e}", program.display()))?;
@@ -116,21 +116,21 @@ impl Binaries {
         Err(format!("{} {}: {}: {why}", program.display(), words.join(" "), said.status).into())
     }
 
-    /// The oldest C library that has all that they ask of it, such as `2.34`.
+    /// Returns the minimum glibc version that the binaries require, such as `2.34`.
     pub fn glibc(&self) -> String {
         let wanted = self.files.iter().flat_map(|(_, bytes)| glibc_versions(bytes));
         let (major, minor) = wanted.max().unwrap_or((2, 17));
         format!("{major}.{minor}")
     }
 
-    /// The shared libraries they are linked with, as this machine finds them. None where they are linked statically.
+    /// Returns the host paths of the binaries' shared libraries. Empty if they are statically linked.
     pub fn libraries(&self) -> Result<Vec<PathBuf>> {
         let mut all = Vec::new();
         for (name, _) in &self.files {
             let said = Command::new("ldd").arg(self.dir.join(name)).output().map_err(|e| format!("ldd: {e}"))?;
             let text = String::from_utf8_lossy(&said.stdout);
             if let Some(missing) = text.lines().find(|line| line.contains("not found")) {
-                return Err(format!("{name} needs a library that is not here: {}", missing.trim()).into());
+                return Err(format!("{name} needs a shared library that is not installed: {}", missing.trim()).into());
             }
             all.extend(text.split_whitespace().filter(|word| word.starts_with('/')).map(PathBuf::from));
         }
@@ -141,8 +141,7 @@ impl Binaries {
     }
 }
 
-/// Builds the programs for a machine: the release profile, names of functions kept for traces, no path of this machine.
-/// Answers their folder.
+/// Builds the release binaries for `arch` and returns their directory. Symbol names are kept for backtraces, and host paths are remapped.
 pub fn build(root: &Path, arch: Arch, guide: Guide<'_>) -> Result<PathBuf> {
     let target = arch.target();
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
@@ -155,11 +154,11 @@ pub fn build(root: &Path, arch: Arch, guide: Guide<'_>) -> Result<PathBuf> {
             .into_iter()
             .flatten()
             .collect();
-    // The compiler of C writes its files' names into what they assert.
+    // Remap paths for the C compiler too, because it embeds file names in assertions.
     let renamed = |flag: &str| places.iter().map(|(from, to)| format!(" {flag}={from}={to}")).collect::<String>();
     let c = std::env::var("CFLAGS").unwrap_or_default() + &renamed("-ffile-prefix-map");
     cargo.current_dir(root).args(["build", "--release", "--locked", "--target", target]);
-    // All packages for one program, too: other features would give functions other names than the profile has.
+    // Select all packages even when building one binary. A different feature set would change symbol names, which would no longer match the PGO profile.
     cargo.args(NAMES.iter().flat_map(|name| ["-p", name]));
     match guide {
         Guide::Count => cargo.args(["--bin", "etcd"]).env("OXETCD_BUILD_COUNTS", "1"),
@@ -169,33 +168,33 @@ pub fn build(root: &Path, arch: Arch, guide: Guide<'_>) -> Result<PathBuf> {
     cargo.env("CARGO_PROFILE_RELEASE_STRIP", "debuginfo").env("CARGO_PROFILE_RELEASE_DEBUG", "false");
     cargo.env("RUSTFLAGS", flags.trim()).env("CFLAGS", c.trim());
     if arch == Arch::Arm64 {
-        // Kernels there have pages of 4, 16 or 64 KiB; jemalloc runs where they are no larger than it was built for.
+        // arm64 kernels use 4, 16 or 64 KiB pages, and jemalloc must be built for the largest size that it will run on.
         cargo.env("JEMALLOC_SYS_WITH_LG_PAGE", "16");
     }
     if !cargo.status()?.success() {
-        return Err(format!("the programs do not build for {target}: see above").into());
+        return Err(format!("build failed for {target}; see the output above").into());
     }
     Ok(target_dir(root).join(target).join("release"))
 }
 
-/// Where cargo builds.
+/// Returns cargo's target directory.
 pub fn target_dir(root: &Path) -> PathBuf {
     root.join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
-/// Refuses where this machine can't build for the other one; says what is missing.
+/// Configures `cargo` for cross-compiling. Fails with a hint if the Rust target or the linker is missing.
 fn cross(arch: Arch, cargo: &mut Command) -> Result<()> {
     let (target, linker) = (arch.target(), arch.linker());
     let libdir = Command::new("rustc").args(["--print", "target-libdir", "--target", target]).output()?;
     if !Path::new(String::from_utf8_lossy(&libdir.stdout).trim()).is_dir() {
-        let cure = format!("`rustup target add {target}`, or build on such a machine");
+        let cure = format!("run `rustup target add {target}`, or build on a host of that architecture");
         return Err(format!("--arch {}: the target {target} is not installed here: {cure}", arch.name()).into());
     }
     let variable = format!("CARGO_TARGET_{}_LINKER", target.to_uppercase().replace('-', "_"));
     if std::env::var_os(&variable).is_none() {
         if Command::new(linker).arg("--version").output().is_err() {
             return Err(format!(
-                "--arch {}: no {linker} here: install it, or name a linker in {variable}",
+                "--arch {}: {linker} not found; install it or set {variable}",
                 arch.name()
             )
             .into());
@@ -205,7 +204,7 @@ fn cross(arch: Arch, cargo: &mut Command) -> Result<()> {
     Ok(())
 }
 
-/// Every `GLIBC_x.y` that stands in a program.
+/// Returns every `GLIBC_x.y` symbol version that appears in a binary.
 fn glibc_versions(program: &[u8]) -> Vec<(u32, u32)> {
     const MARK: &[u8] = b"GLIBC_";
     let number = |bytes: &[u8]| -> Option<(u32, u32)> {

@@ -1,24 +1,24 @@
-//! The Debian package `oxetcd`, by hand: an `ar` of `debian-binary`, `control.tar.gz` and `data.tar.gz` (deb(5)).
+//! Builds the Debian package `oxetcd` without dpkg: an `ar` archive of `debian-binary`, `control.tar.gz` and `data.tar.gz` (deb(5)).
 
 use super::Release;
 use super::tree::{Tree, gzip};
 use crate::Result;
 use std::fmt::Write as _;
 
-/// Settings of the administrator, which an upgrade asks about.
+/// Configuration files that dpkg does not overwrite on upgrade without prompting.
 const CONFFILES: [&str; 1] = ["/etc/default/etcd"];
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
-/// Where a shell looks for completions of a program.
+/// Install locations of completion scripts, as `(shell, path prefix, suffix)`.
 const COMPLETIONS: [(&str, &str, &str); 3] = [
     ("bash", "usr/share/bash-completion/completions/", ""),
     ("zsh", "usr/share/zsh/vendor-completions/_", ""),
     ("fish", "usr/share/fish/vendor_completions.d/", ".fish"),
 ];
 
-/// Its name and its bytes.
+/// Builds the Debian package and returns its file name and contents.
 pub fn make(release: &Release) -> Result<(String, Vec<u8>)> {
     let arch = release.arch.name();
-    // Debian's order: `+` is newer than the version before it.
+    // In Debian's version ordering, a `+` suffix sorts after the plain etcd version.
     let version = release.version.replacen("-oxetcd", "+oxetcd", 1);
     let data = data(release)?;
     let control = control(release, &version, &data)?;
@@ -60,7 +60,7 @@ fn data(release: &Release) -> Result<Tree> {
     Ok(tree)
 }
 
-/// `docs/man/NAME.SECTION`, where there are any.
+/// Adds the man pages in `docs/man`, if there are any.
 fn manuals(release: &Release, tree: &mut Tree) -> Result<()> {
     let Ok(pages) = std::fs::read_dir(release.root.join("docs/man")) else { return Ok(()) };
     for page in pages {
@@ -90,7 +90,7 @@ fn control(release: &Release, version: &str, data: &Tree) -> Result<Tree> {
     Ok(tree)
 }
 
-/// The `ar` of deb(5): a header of 60 bytes before each member, and members at even places.
+/// Builds an `ar` archive as in deb(5). Each member has a 60-byte header and starts at an even offset.
 ///
 /// ```text
 /// 0        16        28      34      40        48        58
@@ -101,7 +101,7 @@ fn ar(members: &[(&str, Vec<u8>)], time: u64) -> Vec<u8> {
     for (name, bytes) in members {
         let mut header = String::new();
         writeln!(header, "{name:<16}{time:<12}{:<6}{:<6}{:<8}{:<10}`", 0, 0, "100644", bytes.len())
-            .expect("texts can be written to");
+            .expect("writing to a String cannot fail");
         archive.extend(header.as_bytes());
         archive.extend(bytes);
         if bytes.len() % 2 == 1 {

@@ -1,13 +1,10 @@
-//! Container images without a daemon: an archive with an OCI image layout, and `manifest.json` besides for the
-//! loaders that know docker's own.
+//! Builds container images without a daemon. Each is an archive in the OCI image layout, with an additional `manifest.json` for loaders that expect Docker's format.
 //!
 //! ```text
 //! oci-layout · index.json ─► manifest ─► config, layers (blobs/sha256/…)
 //! manifest.json ────────────────────────► config, layers
 //! ```
-//! As etcd's image: programs in /usr/local/bin, no entrypoint, `CMD etcd`, ports 2379 and 2380, no volume. Below them a
-//! base with /bin/sh and mv, for what people run in one shell; an image without one besides. Where the programs are
-//! linked with shared libraries, these come along.
+//! Like etcd's image, they have the binaries in /usr/local/bin, no entrypoint, `CMD etcd`, ports 2379 and 2380, and no volume. The default image has a base layer with /bin/sh and mv for shell commands, and the `-noshell` image does not. Any shared libraries that the binaries need are included.
 
 use super::Release;
 use super::tree::{Tree, gzip};
@@ -21,46 +18,45 @@ const LAYER: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
-/// Where a static busybox is on Debian.
+/// Paths at which Debian installs a static busybox.
 const BUSYBOX: [&str; 2] = ["/usr/bin/busybox", "/bin/busybox"];
-/// What of busybox is of use beside a database.
+/// The busybox commands that the image provides for administration.
 const APPLETS: [&str; 32] = [
     "awk", "base64", "cat", "chmod", "chown", "cp", "cut", "date", "df", "du", "env", "find", "grep", "gzip", "head",
     "hostname", "id", "kill", "ls", "mkdir", "mv", "nslookup", "ps", "rm", "sed", "sh", "sleep", "tail", "tar", "tee",
     "vi", "wget",
 ];
-/// A member may be run as another user than root.
+/// Contents of /etc/passwd. Includes `nobody` so that a member can run as a non-root user.
 const PASSWD: &str = "root:x:0:0:root:/:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n";
 const GROUP: &str = "root:x:0:\nnogroup:x:65534:\n";
-/// Names from /etc/hosts come before those from DNS.
+/// Contents of /etc/nsswitch.conf, which makes /etc/hosts take precedence over DNS.
 const NSSWITCH: &str = "hosts: files dns\n";
 
-/// What is below the programs in the image with a shell.
+/// The base layer of the image that has a shell.
 #[derive(Debug)]
 pub enum Base {
-    /// A static busybox.
+    /// Path of a statically linked busybox binary.
     Busybox(PathBuf),
-    /// An archive of a root file system, plain or gzipped, which has a C library that fits.
+    /// Path of a root file system tarball, optionally gzipped, with a compatible C library.
     Rootfs(PathBuf),
 }
 
 impl Base {
-    /// As asked for, else the busybox of this machine.
+    /// Returns the base given on the command line, or else the host's busybox.
     pub fn choose(busybox: Option<&Path>, rootfs: Option<&Path>) -> Result<Base> {
         let here = || BUSYBOX.into_iter().map(Path::new).find(|path| path.exists());
         match (rootfs, busybox.or_else(here)) {
             (Some(rootfs), _) => Ok(Base::Rootfs(rootfs.to_owned())),
             (None, Some(busybox)) => Ok(Base::Busybox(busybox.to_owned())),
             (None, None) => {
-                Err("image: nothing here to put /bin/sh and mv into it: give --busybox FILE, a static one \
-                                 (Debian's package busybox-static), or --rootfs FILE, an archive of a root file system"
+                Err("image: no base layer to provide /bin/sh and mv; pass --busybox FILE with a static busybox (Debian package busybox-static) or --rootfs FILE with a root file system archive"
                     .into())
             }
         }
     }
 }
 
-/// One layer: the archive's digest, and the gzipped archive.
+/// An image layer: the digest of the uncompressed tar and the gzipped blob.
 #[derive(Debug)]
 struct Layer {
     diff_id: String,
@@ -73,7 +69,7 @@ impl Layer {
     }
 }
 
-/// The image with a shell, and the one without.
+/// Builds the images with and without a shell, and returns their file names and contents.
 pub fn make(release: &Release, base: &Base) -> Result<Vec<(String, Vec<u8>)>> {
     let programs = Layer::new(&programs(release).tar(release.time)?)?;
     let runtime = runtime(release)?;
@@ -102,7 +98,7 @@ fn programs(release: &Release) -> Tree {
     tree
 }
 
-/// What programs find in any root: names, a place for temporary files, their libraries.
+/// Returns the minimal root file system: user and resolver configuration, /tmp, the working directory and shared libraries.
 fn runtime(release: &Release) -> Result<Tree> {
     let mut tree = Tree::default();
     tree.file("etc/passwd", PASSWD, 0o644);
@@ -111,7 +107,7 @@ fn runtime(release: &Release) -> Result<Tree> {
     tree.dir("tmp", 0o1777);
     tree.dir("var/lib/etcd", 0o700);
     for library in release.binaries.libraries()? {
-        let path = library.to_str().ok_or_else(|| format!("{} is no text", library.display()))?;
+        let path = library.to_str().ok_or_else(|| format!("path {} is not valid UTF-8", library.display()))?;
         let bytes = std::fs::read(&library).map_err(|e| format!("{path}: {e}"))?;
         tree.file(path.trim_start_matches('/'), bytes, 0o755);
     }
@@ -120,10 +116,10 @@ fn runtime(release: &Release) -> Result<Tree> {
 
 fn add_busybox(tree: &mut Tree, file: &Path) -> Result<()> {
     let bytes = std::fs::read(file).map_err(|e| format!("{}: {e}", file.display()))?;
-    // One that needs libraries would bring a shell that does not start.
+    // A dynamically linked busybox would not start, because the image lacks its libraries.
     let ldd = Command::new("ldd").arg(file).output().map_err(|e| format!("ldd: {e}"))?;
     if ldd.status.success() && !String::from_utf8_lossy(&ldd.stdout).contains("statically linked") {
-        let cure = "take Debian's package busybox-static";
+        let cure = "install the Debian package busybox-static";
         return Err(format!("{}: not a static busybox: {cure}", file.display()).into());
     }
     tree.file("bin/busybox", bytes, 0o755);
@@ -133,7 +129,7 @@ fn add_busybox(tree: &mut Tree, file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The archive, unpacked where it was gzipped.
+/// Reads a root file system tarball, decompressing it if it is gzipped.
 fn rootfs(file: &Path) -> Result<Vec<u8>> {
     let bytes = std::fs::read(file).map_err(|e| format!("{}: {e}", file.display()))?;
     if !bytes.starts_with(&[0x1f, 0x8b]) {
@@ -144,7 +140,7 @@ fn rootfs(file: &Path) -> Result<Vec<u8>> {
     Ok(tar)
 }
 
-/// The whole image as one file.
+/// Packs the layers and metadata of an image into one tar archive.
 fn archive(release: &Release, tag: &str, layers: &[&Layer]) -> Result<Vec<u8>> {
     let name = format!("localhost/etcd:{tag}");
     let mut tree = Tree::default();

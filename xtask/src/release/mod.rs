@@ -1,7 +1,6 @@
-//! What a release is made of: a tarball, a Debian package and container images, the same bytes each time.
+//! Builds reproducible release artifacts: a tarball, a Debian package and container images.
 //!
-//! No daemon, no debhelper and no root are needed. Owners are root, times are the commit's (`SOURCE_DATE_EPOCH` wins),
-//! order is the alphabet's; packaging/README.md says how to use it.
+//! No container daemon, debhelper or root access is needed. Files are owned by root, sorted by path, and timestamped with `SOURCE_DATE_EPOCH` or else the commit time. See packaging/README.md for usage.
 
 mod binaries;
 mod deb;
@@ -18,15 +17,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use tree::Tree;
 
-/// How the command is called.
+/// Usage text of `xtask release`.
 pub const USAGE: &str = "xtask release [tarball] [deb] [image] [--arch amd64|arm64] [--out DIR] \
                          [--bin-dir DIR | --profile FILE] [--busybox FILE | --rootfs FILE]";
-/// etcd's version, which the release stands in for; not by the crate `api`, whose code xtask generates.
-#[allow(dead_code, reason = "the whole table of the server's versions")]
+/// The etcd version that the release is compatible with. Included by path, because xtask generates code for the `api` crate and cannot depend on it.
+#[allow(dead_code, reason = "xtask uses only part of this module")]
 #[path = "../../../crates/api/src/version.rs"]
 mod etcd_version;
 
-/// What is asked for.
+/// The command-line options of `xtask release`.
 #[derive(Debug, Default)]
 struct Wish {
     kinds: Vec<Kind>,
@@ -45,22 +44,22 @@ enum Kind {
     Image,
 }
 
-/// What all parts of a release share.
+/// The inputs shared by all release artifacts.
 #[derive(Debug)]
 struct Release {
     root: PathBuf,
-    /// Such as `3.7.5-oxetcd.0.1.0`: etcd's version, and ours.
+    /// The etcd and oxetcd versions combined, such as `3.7.5-oxetcd.0.1.0`.
     version: String,
     arch: Arch,
-    /// Seconds since 1970, for every file.
+    /// Modification time of every archived file, in seconds since the Unix epoch.
     time: u64,
     binaries: Binaries,
 }
 
-/// Makes what is asked for, and `SHA256SUMS` over it.
+/// Builds the requested artifacts and their `SHA256SUMS` file.
 ///
 /// # Errors
-/// Wrong words, a target that is not installed, a build that fails, files that are missing.
+/// Fails on invalid arguments, a missing Rust target, a build failure or missing files.
 pub fn run(words: &[&str]) -> Result<()> {
     let wish = Wish::parse(words)?;
     let root = root()?;
@@ -110,35 +109,35 @@ impl Wish {
                 "--profile" => wish.profile = Some(value()?.into()),
                 "--busybox" => wish.busybox = Some(value()?.into()),
                 "--rootfs" => wish.rootfs = Some(value()?.into()),
-                _ => return Err(format!("unknown word {word:?}; usage: {USAGE}").into()),
+                _ => return Err(format!("unknown argument {word:?}; usage: {USAGE}").into()),
             }
         }
         if wish.busybox.is_some() && wish.rootfs.is_some() {
-            return Err("--busybox and --rootfs are two bases; give one".into());
+            return Err("--busybox and --rootfs are mutually exclusive".into());
         }
         if wish.bin_dir.is_some() && wish.profile.is_some() {
-            return Err("--profile guides a build, and programs of --bin-dir are built already; give one".into());
+            return Err("--profile cannot be used with --bin-dir, because those binaries are already built".into());
         }
         Ok(wish)
     }
 
-    /// No kind named: all.
+    /// Returns whether to build this artifact. All are built if none was named.
     fn asks_for(&self, kind: Kind) -> bool {
         self.kinds.is_empty() || self.kinds.contains(&kind)
     }
 }
 
 impl Release {
-    /// Names and bytes.
+    /// Builds one kind of artifact and returns the name and contents of each resulting file.
     fn make(&self, kind: Kind, base: Option<&Base>) -> Result<Vec<(String, Vec<u8>)>> {
         Ok(match (kind, base) {
             (Kind::Tarball, _) => vec![tarball::make(self)?],
             (Kind::Deb, _) => vec![deb::make(self)?],
-            (Kind::Image, base) => image::make(self, base.ok_or("an image without a base")?)?,
+            (Kind::Image, base) => image::make(self, base.ok_or("no base layer was selected for the image")?)?,
         })
     }
 
-    /// `etcd-v…-linux-…`.
+    /// Returns the base name of artifact files: `etcd-v<version>-linux-<arch>`.
     fn stem(&self) -> String {
         format!("etcd-v{}-linux-{}", self.version, self.arch.name())
     }
@@ -149,15 +148,15 @@ impl Release {
         Ok(std::fs::read(&file).map_err(|e| format!("{}: {e}", file.display()))?)
     }
 
-    /// Adds a file of the source tree, or all files of a folder, below `to`; nothing where there is none.
+    /// Recursively copies a file or directory from the source tree to `to`. A missing source is skipped.
     fn copy(&self, tree: &mut Tree, from: &str, to: &str) -> Result<()> {
         let path = self.root.join(from);
         if path.is_dir() {
             let mut names: Vec<_> = std::fs::read_dir(&path)?.collect::<std::io::Result<_>>()?;
             names.sort_by_key(std::fs::DirEntry::file_name);
             for name in names {
-                let name = name.file_name().into_string().map_err(|name| format!("{name:?} is no text"))?;
-                // What Python leaves beside an example that somebody ran.
+                let name = name.file_name().into_string().map_err(|name| format!("file name {name:?} is not valid UTF-8"))?;
+                // Skip the bytecode that running a Python example leaves behind.
                 if name != "__pycache__" {
                     self.copy(tree, &format!("{from}/{name}"), &format!("{to}/{name}"))?;
                 }
@@ -170,16 +169,15 @@ impl Release {
     }
 }
 
-/// Completions come from `etcdctl completion`, libraries from where the programs run.
+/// Returns the error for an artifact that cannot be cross-built. Completions require running `etcdctl`, and shared libraries are copied from the host.
 fn no_place(kind: Kind, arch: Arch) -> String {
     let (what, arch) = (if kind == Kind::Deb { "deb" } else { "image" }, arch.name());
     format!(
-        "{what}: is made by running {arch}'s programs, which do not run here: make it on such a machine (`release tarball` \
-             does without)"
+        "{what}: building it runs {arch} binaries, which this host cannot do; build on an {arch} host or use `release tarball`"
     )
 }
 
-/// Of the source tree.
+/// Returns the root directory of the source tree.
 fn root() -> Result<PathBuf> {
     Ok(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize()?)
 }
@@ -188,7 +186,7 @@ fn version() -> String {
     format!("{}-oxetcd.{}", etcd_version::SERVER, env!("CARGO_PKG_VERSION"))
 }
 
-/// The time that every file bears: `SOURCE_DATE_EPOCH`, else the commit's.
+/// Returns the timestamp for archived files: `SOURCE_DATE_EPOCH` if set, otherwise the time of the last commit.
 fn time(root: &Path) -> Result<u64> {
     if let Ok(text) = std::env::var("SOURCE_DATE_EPOCH") {
         return Ok(text.parse().map_err(|_| format!("SOURCE_DATE_EPOCH={text}: not a number of seconds"))?);
@@ -197,7 +195,7 @@ fn time(root: &Path) -> Result<u64> {
     let said = git.ok().filter(|said| said.status.success());
     let seconds = said.and_then(|said| String::from_utf8_lossy(&said.stdout).trim().parse().ok());
     Ok(seconds
-        .ok_or("this folder is no git clone, so there is no commit to take the time from: set SOURCE_DATE_EPOCH")?)
+        .ok_or("failed to read the commit time because this is not a git checkout; set SOURCE_DATE_EPOCH")?)
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -211,11 +209,11 @@ mod tests {
     #[test]
     fn wrong_words_are_told_with_the_right_ones() {
         for (words, why) in [
-            (&["debs"][..], "unknown word \"debs\""),
+            (&["debs"][..], "unknown argument \"debs\""),
             (&["--out"], "--out needs a value"),
             (&["--arch", "riscv64"], "amd64, arm64"),
-            (&["--busybox", "a", "--rootfs", "b"], "two bases"),
-            (&["--bin-dir", "a", "--profile", "b"], "built already"),
+            (&["--busybox", "a", "--rootfs", "b"], "mutually exclusive"),
+            (&["--bin-dir", "a", "--profile", "b"], "already built"),
         ] {
             let said = Wish::parse(words).unwrap_err().to_string();
             assert!(said.contains(why), "{words:?}: {said}");

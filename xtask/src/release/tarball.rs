@@ -1,10 +1,10 @@
-//! `etcd-vX-linux-ARCH.tar.gz`: one folder with the programs on top, as etcd's own has.
+//! Builds `etcd-vX-linux-ARCH.tar.gz`. As in etcd's tarball, the binaries are at the top of a single directory.
 
 use super::Release;
 use super::tree::{Tree, gzip};
 use crate::Result;
 
-/// What stands beside the programs; no name here begins with `etcd`, since people move `etcd-v*/etcd*` to their path.
+/// Files shipped with the binaries. None may start with `etcd`, because users install with the glob `etcd-v*/etcd*`.
 const BESIDE: [&str; 10] = [
     "README.md",
     "CHANGELOG.md",
@@ -18,7 +18,7 @@ const BESIDE: [&str; 10] = [
     "packaging/README.md",
 ];
 
-/// Its name and its bytes.
+/// Builds the tarball and returns its file name and contents.
 pub fn make(release: &Release) -> Result<(String, Vec<u8>)> {
     let folder = release.stem();
     let mut tree = Tree::default();

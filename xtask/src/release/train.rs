@@ -1,13 +1,13 @@
-//! The profile that guides a release's compiler: a server that counts what it runs is put under the load tool's rows.
+//! Records the profile for profile-guided optimization (PGO) by running benchmark workloads against an instrumented server.
 //!
-//! What never runs here is compiled as if it were rare. So there are clusters and TLS, too, and what goes on beside calls.
+//! Code that does not run here is optimized as cold, so the workloads also cover clusters, TLS and background work.
 
 use super::binaries::{self, Arch, Guide};
 use crate::Result;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// A comparison of the server with itself.
+/// One PGO training run, which uses `oxetcd-bench compare` with the same server on both sides.
 struct Lesson {
     rows: &'static str,
     members: &'static str,
@@ -25,14 +25,14 @@ const LESSONS: [Lesson; 3] = [
     Lesson { rows: "put-64,range-l-64,watch-100-max", members: "3", tls: true },
 ];
 
-/// Counts need no long runs, nor a quiet machine.
+/// Benchmark flags for short runs. Execution counts need neither long runs nor an idle machine.
 const SMALL: &str = "--pairs=1 --run=1s --warmup=100ms --floors=false --server-core=-1 --load-core=-1 --open-rate=1000 \
                      --key-space-size=50000 --load-keys=50000 --behind=20000 --compacted=20000";
 
-/// Writes the profile to `file`.
+/// Records a PGO profile and writes it to `file`.
 ///
 /// # Errors
-/// A tool is missing, a build fails, or a row has errors.
+/// Fails if a tool is missing, the build fails, or a workload reports errors.
 pub fn run(file: &Path) -> Result<()> {
     let (root, merger) = (super::root()?, merger()?);
     let target = binaries::target_dir(&root);
@@ -40,7 +40,7 @@ pub fn run(file: &Path) -> Result<()> {
     if !bench.is_file() {
         return Err(format!("{} is missing: cargo build --release -p bench", bench.display()).into());
     }
-    // Now, not after minutes of work; and a training that fails leaves no older profile to be taken for its own.
+    // Check that the output is writable before minutes of work. Also remove any old profile, so that a failed run does not leave a stale one.
     let tried = std::fs::write(file, "").and_then(|()| std::fs::remove_file(file));
     tried.map_err(|e| format!("{}: {e}", file.display()))?;
     let built = binaries::build(&root, Arch::here()?, Guide::Count)?.join("etcd");
@@ -50,7 +50,7 @@ pub fn run(file: &Path) -> Result<()> {
     }
     let (counts, certs) = (work.join("counts"), work.join("certs"));
     std::fs::create_dir_all(&counts)?;
-    // Where releases are built it might be taken for one.
+    // Move the instrumented binary out of the release directory, so that it is not shipped by mistake.
     let server = work.join("etcd");
     std::fs::rename(built, &server)?;
     output(Command::new(root.join("contrib/tls-setup/tls-setup")).arg("--out").arg(&certs))?;
@@ -60,7 +60,7 @@ pub fn run(file: &Path) -> Result<()> {
         compare.args(["a", "b"].map(|side| format!("--{side}={side}={}", server.display())));
         compare.args(tls.then(|| format!("--certs={}", certs.display())));
         if output(compare.env("LLVM_PROFILE_FILE", counts.join("%m.profraw")))?.contains("**error**") {
-            return Err("rows failed, see above: the profile would be of their errors".into());
+            return Err("training workloads failed, so the profile would not be representative; see the output above".into());
         }
     }
     output(Command::new(merger).args(["merge", "-o"]).arg(file).arg(&counts))?;
@@ -69,12 +69,12 @@ pub fn run(file: &Path) -> Result<()> {
     Ok(())
 }
 
-/// A profile's absolute path: the compiler looks for it from each crate's folder.
+/// Returns a profile's absolute path, because rustc resolves relative paths from each crate's directory.
 pub fn find(file: &Path) -> Result<PathBuf> {
-    Ok(file.canonicalize().map_err(|e| format!("--profile {}: {e}; `xtask train FILE` makes one", file.display()))?)
+    Ok(file.canonicalize().map_err(|e| format!("--profile {}: {e}; generate a profile with `xtask train FILE`", file.display()))?)
 }
 
-/// The compiler's own `llvm-profdata`: the format changes with LLVM.
+/// Returns the path of the toolchain's `llvm-profdata`, because the profile format depends on the LLVM version.
 fn merger() -> Result<PathBuf> {
     let libraries = output(Command::new("rustc").args(["--print", "target-libdir"]))?;
     let tool = Path::new(libraries.trim()).with_file_name("bin/llvm-profdata");

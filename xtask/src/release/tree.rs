@@ -1,11 +1,11 @@
-//! Files in memory, and archives of them that are the same each time.
+//! An in-memory file tree that produces reproducible archives.
 
 use crate::Result;
 use flate2::{Compression, GzBuilder};
 use std::collections::BTreeMap;
 use std::io::Write as _;
 
-/// Paths without a leading slash, in the alphabet's order: a folder comes before what is in it.
+/// Archive entries keyed by relative path. They are sorted, so a directory precedes its contents.
 #[derive(Debug, Default)]
 pub struct Tree(BTreeMap<String, Entry>);
 
@@ -17,13 +17,13 @@ enum Entry {
 }
 
 impl Tree {
-    /// Adds a file and the folders it is in.
+    /// Adds a file and its parent directories.
     pub fn file(&mut self, path: &str, bytes: impl Into<Vec<u8>>, mode: u32) {
         self.parents(path);
         self.0.insert(path.to_owned(), Entry::File { bytes: bytes.into(), mode });
     }
 
-    /// Adds a folder and those it is in.
+    /// Adds a directory and its parents.
     pub fn dir(&mut self, path: &str, mode: u32) {
         self.parents(path);
         self.0.insert(path.to_owned(), Entry::Dir { mode });
@@ -41,7 +41,7 @@ impl Tree {
         }
     }
 
-    /// Its files: paths and bytes.
+    /// Returns the path and contents of each regular file.
     pub fn files(&self) -> impl Iterator<Item = (&str, &[u8])> {
         self.0.iter().filter_map(|(path, entry)| match entry {
             Entry::File { bytes, .. } => Some((path.as_str(), bytes.as_slice())),
@@ -49,7 +49,7 @@ impl Tree {
         })
     }
 
-    /// A tar archive; root owns all.
+    /// Returns a tar archive in which every entry is owned by root and has the modification time `time`.
     pub fn tar(&self, time: u64) -> Result<Vec<u8>> {
         let mut archive = tar::Builder::new(Vec::new());
         for (path, entry) in &self.0 {
@@ -82,7 +82,7 @@ impl Tree {
     }
 }
 
-/// gzip without a name or a time.
+/// Compresses with gzip, omitting the file name and timestamp for reproducibility.
 pub fn gzip(bytes: &[u8]) -> Result<Vec<u8>> {
     let mut writer = GzBuilder::new().mtime(0).write(Vec::new(), Compression::default());
     writer.write_all(bytes)?;

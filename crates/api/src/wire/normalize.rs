@@ -19,10 +19,9 @@ const NUMBER_IN_GROUP_MAX: u64 = (1 << 31) - 1;
 /// Selects which inputs are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rules {
-    /// What Go etcd 3.7 accepts from a client.
+    /// Accepts the inputs that Go etcd 3.7 accepts from a client.
     Client,
-    /// What any release may have stored. gogo/protobuf checks neither strings, nor the last byte of a varint, nor the
-    /// field numbers of unknown fields and groups.
+    /// Accepts anything that any Go etcd release may have stored. gogo/protobuf does not validate strings, the last byte of a varint, or the field numbers of unknown fields and groups.
     Stored,
 }
 

@@ -96,7 +96,7 @@ fn nest(levels: usize, list: u32, inner: Vec<u8>) -> Vec<u8> {
 #[test]
 fn every_request_that_is_accepted_can_be_read_back_from_the_log() {
     let check = || {
-        // 9,999 levels.
+        // The deepest request that a client may send: 9,999 nested messages.
         let deepest = nest(4999, 2, Vec::new());
         let mut txn = &decode::<pb::TxnRequest>(&deepest[..]).unwrap();
         let mut levels = 0;

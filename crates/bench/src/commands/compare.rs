@@ -1,4 +1,4 @@
-//! `compare`, `floors` and the hidden `floor-server`.
+//! The `compare` and `floors` commands, and the internal `floor-server` command.
 
 use super::{Done, Problem};
 use crate::affinity;
@@ -15,57 +15,57 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 
 pub const COMPARE: &[Flag] = &[
-    Flag::new("a", Form::Text, "", "first server: name=COMMAND with flags of its own"),
-    Flag::new("b", Form::Text, "", "second server: name=COMMAND with flags of its own"),
-    Flag::new("rows", Form::List, "put-1,put-64,put-1000,range-s-1000,range-l-1000", "rows, or all"),
-    Flag::new("pairs", Form::Uint, "5", "runs of each server, alternating"),
-    Flag::new("run", Form::Duration, "5s", "length of a measured run"),
-    Flag::new("warmup", Form::Duration, "1s", "load before each measured run"),
-    Flag::new("round", Form::Duration, "1s", "puts beside watchers and without them take turns so often within a run"),
-    Flag::new("members", Form::Uint, "1", "members of each server, all on its core"),
+    Flag::new("a", Form::Text, "", "first server, as name=COMMAND (COMMAND may include flags)"),
+    Flag::new("b", Form::Text, "", "second server, as name=COMMAND (COMMAND may include flags)"),
+    Flag::new("rows", Form::List, "put-1,put-64,put-1000,range-s-1000,range-l-1000", "benchmarks (table rows) to run, or 'all'"),
+    Flag::new("pairs", Form::Uint, "5", "number of runs per server and benchmark, alternating between the servers"),
+    Flag::new("run", Form::Duration, "5s", "duration of each measured run"),
+    Flag::new("warmup", Form::Duration, "1s", "duration of the warm-up load before each measured run"),
+    Flag::new("round", Form::Duration, "1s", "interval at which a run alternates between puts with and without watchers"),
+    Flag::new("members", Form::Uint, "1", "number of members per cluster, all pinned to --server-core"),
     Flag::new(
         "certs",
         Form::Text,
         "",
-        "folder of contrib/tls-setup for 127.0.0.1: clients and members speak TLS, with certificates (default: plain text)",
+        "directory of certificates for 127.0.0.1 from contrib/tls-setup; enables mutual TLS for clients and peers (default: plaintext)",
     ),
-    Flag::new("key-space-size", Form::Int, "100000", "keys there are before the runs"),
-    Flag::new("val-size", Form::Int, "256", "bytes of a value"),
-    Flag::new("load-keys", Form::Int, "1000000", "keys of the row load"),
-    Flag::new("behind", Form::Int, "500000", "revisions that the watcher of open-put-watch is behind"),
-    Flag::new("compacted", Form::Int, "1000000", "revisions that open-put-compact compacts"),
-    Flag::new("watchers", Form::Int, "1000", "watchers of the watch rows"),
-    Flag::new("watch-put-clients", Form::Uint, "64", "clients that put in the watch rows without a rate"),
-    Flag::new("open-clients", Form::Uint, "1000", "clients of the open-loop rows"),
+    Flag::new("key-space-size", Form::Int, "100000", "number of keys preloaded before the runs"),
+    Flag::new("val-size", Form::Int, "256", "value size in bytes"),
+    Flag::new("load-keys", Form::Int, "1000000", "number of keys written by the 'load' benchmark"),
+    Flag::new("behind", Form::Int, "500000", "number of revisions that the watcher in open-put-watch must catch up on"),
+    Flag::new("compacted", Form::Int, "1000000", "number of revisions that open-put-compact compacts"),
+    Flag::new("watchers", Form::Int, "1000", "number of watchers in the watch benchmarks"),
+    Flag::new("watch-put-clients", Form::Uint, "64", "number of put clients in the watch-*-max benchmarks"),
+    Flag::new("open-clients", Form::Uint, "1000", "number of clients in the open-loop benchmarks"),
     Flag::new(
         "open-rate",
         Form::Int,
         "0",
-        "puts per second of the open-loop rows (0: half of the slower server's peak)",
+        "puts per second in the open-loop benchmarks (0: half of the slower server's peak rate)",
     ),
-    Flag::new("floors", Form::Bool, "true", "measure the floors first"),
+    Flag::new("floors", Form::Bool, "true", "first measure the baseline cost of HTTP/2, gRPC and group commit"),
 ];
 
 pub const FLOORS: &[Flag] = &[
-    Flag::new("floor-clients", Form::List, "1,64,1000", "numbers of clients"),
-    Flag::new("run", Form::Duration, "3s", "length of a measured run"),
+    Flag::new("floor-clients", Form::List, "1,64,1000", "client counts to measure with"),
+    Flag::new("run", Form::Duration, "3s", "duration of each measured run"),
 ];
 
-/// Flags of both.
+/// Flags shared by `compare` and `floors`.
 pub const SHARED: &[Flag] = &[
-    Flag::new("dir", Form::Text, "", "folder on a real disk for data and files (default: the system's temporary one)"),
-    Flag::new("json", Form::Text, "", "file that gets one JSON object a run"),
-    Flag::new("server-core", Form::Int, "0", "core of the servers, -1: any"),
-    Flag::new("load-core", Form::Int, "1", "core of the load, -1: any"),
+    Flag::new("dir", Form::Text, "", "directory for server data, which should be on a real disk (default: the system temporary directory)"),
+    Flag::new("json", Form::Text, "", "file to append results to, as one JSON object per run"),
+    Flag::new("server-core", Form::Int, "0", "CPU core to pin the servers to, or -1 for no pinning"),
+    Flag::new("load-core", Form::Int, "1", "CPU core to pin the load generator to, or -1 for no pinning"),
     Flag::new(
         "awake",
         Form::Bool,
         "false",
-        "no processor sleeps meanwhile, so that tails are not those of waking up (needs root)",
+        "disable CPU idle states, so that wake-up time does not inflate tail latency (requires root)",
     ),
 ];
 
-/// `compare`
+/// Runs the `compare` command.
 pub fn compare(parsed: &Given) -> Done {
     let side = |name: &str| {
         Side::parse(parsed.text(name)).ok_or_else(|| Problem::Usage(format!("--{name} must be name=COMMAND")))
@@ -95,10 +95,10 @@ pub fn compare(parsed: &Given) -> Done {
     Ok(comparison.run(&mut std::io::stdout())?)
 }
 
-/// `floors`
+/// Runs the `floors` command.
 pub fn floors(parsed: &Given) -> Done {
     let clients =
-        parsed.list("floor-clients").iter().map(|text| text.parse().map_err(|_| format!("not a number: {text}")));
+        parsed.list("floor-clients").iter().map(|text| text.parse().map_err(|_| format!("invalid client count in --floor-clients: {text}")));
     let clients = clients.collect::<Result<Vec<usize>, _>>()?;
     let _awake = bind(parsed)?;
     let floors = floors::measure(&clients, true, &dir(parsed), core(parsed, "server-core"), parsed.duration("run"))?;
@@ -106,9 +106,9 @@ pub fn floors(parsed: &Given) -> Done {
     write_floors(&floors, &mut json(parsed)?)
 }
 
-/// `floor-server`
+/// Runs the `floor-server` command.
 pub fn floor_server(parsed: &Given) -> Done {
-    let kind = parsed.args.first().ok_or_else(|| Problem::Usage("floor-server takes http2 or grpc".to_owned()))?;
+    let kind = parsed.args.first().ok_or_else(|| Problem::Usage("floor-server requires an argument: http2 or grpc".to_owned()))?;
     affinity::raise_file_limit();
     Ok(floors::serve(kind)?)
 }
@@ -130,7 +130,7 @@ fn rows(parsed: &Given, sizes: &Sizes) -> Result<Vec<Row>, Problem> {
     let given = parsed.list("rows").iter().map(String::as_str);
     let names: Vec<&str> = given.flat_map(|name| if name == "all" { ALL.to_vec() } else { vec![name] }).collect();
     let row =
-        |name: &str| Row::parse(name, sizes).ok_or_else(|| format!("no row {name:?}; there are {}", ALL.join(", ")));
+        |name: &str| Row::parse(name, sizes).ok_or_else(|| format!("unknown row {name:?}; available rows: {}", ALL.join(", ")));
     Ok(names.into_iter().map(row).collect::<Result<_, _>>()?)
 }
 
@@ -145,7 +145,7 @@ fn core(parsed: &Given, name: &str) -> Option<usize> {
     usize::try_from(parsed.int(name)).ok()
 }
 
-/// The load's core, and as many open files as there may be; answers what keeps processors awake.
+/// Raises the open file limit and pins the load generator. With `--awake`, returns the file that keeps CPUs out of idle states while it is open.
 fn bind(parsed: &Given) -> Result<Option<File>, Problem> {
     affinity::raise_file_limit();
     core(parsed, "load-core").map(affinity::pin).transpose()?;

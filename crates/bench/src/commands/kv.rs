@@ -1,4 +1,4 @@
-//! `put`, `range`, `txn-put`, `txn-mixed`.
+//! The `put`, `range`, `txn-put` and `txn-mixed` commands.
 
 use super::{Done, Problem, Session};
 use crate::control::Control;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use cobra::{Flag, Kind};
 use std::time::{Duration, Instant};
 
-/// Any seed: values are random once a run.
+/// Arbitrary seed for the random value that all puts of a run share.
 const VALUE_SEED: u64 = 1;
 
 pub const PUT: &[Flag] = &[
@@ -75,7 +75,7 @@ pub const MIXED: &[Flag] = &[
     Flag::new("rw-ratio", Kind::Float, "1", "Read/write ops ratio"),
 ];
 
-/// `put`
+/// Runs the `put` command.
 pub fn put(parsed: &Given) -> Done {
     let space = key_space(parsed, parsed.is("sequential-keys"))?;
     let session = Session::start(parsed)?;
@@ -86,7 +86,7 @@ pub fn put(parsed: &Given) -> Done {
     if parsed.is("check-hashkv") { print_hash(&session) } else { Ok(()) }
 }
 
-/// `range`
+/// Runs the `range` command.
 pub fn range(parsed: &Given) -> Done {
     let request = range_request(parsed)?;
     let mode = match (parsed.is("stream"), parsed.is("paginate")) {
@@ -103,7 +103,7 @@ pub fn range(parsed: &Given) -> Done {
     Ok(())
 }
 
-/// `txn-put`
+/// Runs the `txn-put` command.
 pub fn txn_put(parsed: &Given) -> Done {
     let space = key_space(parsed, true)?;
     let ops = parsed.count("txn-ops");
@@ -119,7 +119,7 @@ pub fn txn_put(parsed: &Given) -> Done {
     print_with_line(&session, "txn-put", &outcome)
 }
 
-/// `txn-mixed`
+/// Runs the `txn-mixed` command.
 pub fn mixed(parsed: &Given) -> Done {
     let range = mixed_range(parsed)?;
     let space = key_space(parsed, true)?;
@@ -139,7 +139,7 @@ pub fn mixed(parsed: &Given) -> Done {
     Ok(())
 }
 
-/// All keys: etcd's tool reads them whatever KEY and `--end-key` say.
+/// Builds the read request of `txn-mixed`. It covers all keys, because etcd's `benchmark` tool ignores the key argument and `--end-key`.
 fn mixed_range(parsed: &Given) -> Result<pb::RangeRequest, Problem> {
     let all = Bytes::from_static(&[0]);
     Ok(pb::RangeRequest {
@@ -169,12 +169,12 @@ fn key_space(parsed: &Given, sequential: bool) -> Result<KeySpace, Problem> {
     let size = key_space_size(parsed)?;
     let space = KeySpace { key_size: parsed.size("key-size"), size, sequential, as_etcd: true };
     if !keys::fits(space.key_size, space.size) {
-        return Err(Problem::Failed(format!("keys of {} bytes do not hold {size} numbers", space.key_size)));
+        return Err(Problem::Failed(format!("--key-size of {} bytes is too small for {size} distinct keys", space.key_size)));
     }
     Ok(space)
 }
 
-/// `--key-space-size`, which must be positive.
+/// Returns `--key-space-size`, or an error if it is not positive.
 pub fn key_space_size(parsed: &Given) -> Result<u64, Problem> {
     match parsed.int("key-space-size") {
         size if size <= 0 => Err(Problem::Failed(format!("expected positive --key-space-size, got ({size})"))),
@@ -190,7 +190,7 @@ fn serializable(parsed: &Given) -> Result<bool, Problem> {
     }
 }
 
-/// What is refused, and what wins where flags contradict each other, is as in etcd's tool.
+/// Builds the Range request from the arguments. Validation and flag precedence follow etcd's `benchmark` tool.
 fn range_request(parsed: &Given) -> Result<pb::RangeRequest, Problem> {
     let refused = |text: &str| Err(Problem::Failed(text.to_owned()));
     let (prefix, limit) = (parsed.is("prefix"), parsed.int("limit").max(0));
@@ -198,7 +198,7 @@ fn range_request(parsed: &Given) -> Result<pb::RangeRequest, Problem> {
         [] if prefix => ("", ""),
         [key] => (key.as_str(), ""),
         [key, end] => (key.as_str(), end.as_str()),
-        _ => return refused("range takes a key and perhaps an end"),
+        _ => return refused("range requires a key and an optional range end"),
     };
     if parsed.is("paginate") && limit > 0 {
         return refused("--paginate and --limit are mutually exclusive");
@@ -219,7 +219,7 @@ fn range_request(parsed: &Given) -> Result<pb::RangeRequest, Problem> {
     })
 }
 
-/// Compacts every `interval` until the program ends.
+/// Starts a thread that compacts every `interval` until the process exits. Does nothing if `interval` is zero.
 fn compact_in_background(session: &Session<'_>, interval: Duration, delta: i64) {
     if interval.is_zero() {
         return;

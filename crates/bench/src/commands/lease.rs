@@ -1,4 +1,4 @@
-//! `lease-keepalive`.
+//! The `lease-keepalive` command.
 
 use super::{Done, Session};
 use crate::given::Given;
@@ -7,10 +7,10 @@ use cobra::{Flag, Kind};
 
 pub const FLAGS: &[Flag] = &[
     Flag::new("total", Kind::Int, "10000", "Total number of lease keepalive requests"),
-    Flag::new("rate", Kind::Int, "0", "Maximum keepalives per second (0 is no limit) (ours)"),
+    Flag::new("rate", Kind::Int, "0", "Maximum keepalives per second (0 is no limit) (oxetcd only)"),
 ];
 
-/// `lease-keepalive`
+/// Runs the `lease-keepalive` command.
 pub fn run(parsed: &Given) -> Done {
     let session = Session::start(parsed)?;
     let pace = session.pace(parsed.count("rate"), 1)?;

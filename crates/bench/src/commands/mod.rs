@@ -1,4 +1,4 @@
-//! The command line: etcd's `benchmark` commands and flags, and ours (`compare`, `floors`, open loop, process usage).
+//! The command line: the commands and flags of etcd's `benchmark` tool, plus `compare`, `floors`, open-loop mode and process usage reporting.
 
 mod compare;
 mod kv;
@@ -17,7 +17,7 @@ use std::process::ExitCode;
 
 const PROGRAM: &str = "oxetcd-bench";
 
-/// Flags of all commands: etcd's, then ours.
+/// Global flags: first those of etcd's `benchmark` tool, then the oxetcd extensions.
 const GLOBALS: &[Flag] = &[
     Flag::new("endpoints", Kind::List, "127.0.0.1:2379", "gRPC endpoints"),
     Flag::new("conns", Kind::Uint, "1", "Total number of gRPC connections"),
@@ -38,22 +38,22 @@ const GLOBALS: &[Flag] = &[
     ),
     Flag::new("report-perfdash", Kind::Bool, "false", "Generate benchmark report in perfdash format"),
     Flag::new("target-leader", Kind::Bool, "false", "connect only to the leader"),
-    Flag::new("duration", Kind::Duration, "0s", "stop after this time, whatever the total (ours)"),
+    Flag::new("duration", Kind::Duration, "0s", "run for this long, ignoring the total request count (oxetcd only)"),
     Flag::new(
         "open-loop",
         Kind::Bool,
         "false",
-        "send at --rate whatever the server does; times count from when due (ours)",
+        "send at --rate regardless of responses, and measure latency from the scheduled send time (oxetcd only)",
     ),
-    Flag::new("threads", Kind::Uint, "1", "load threads (ours)"),
-    Flag::new("pin", Kind::Int, "-1", "core that the load runs on, -1: any (ours)"),
-    Flag::new("server-pid", Kind::List, "", "processes whose CPU time and memory are shown (ours)"),
+    Flag::new("threads", Kind::Uint, "1", "number of load generator threads (oxetcd only)"),
+    Flag::new("pin", Kind::Int, "-1", "CPU core to pin the load generator to, or -1 for no pinning (oxetcd only)"),
+    Flag::new("server-pid", Kind::List, "", "IDs of server processes whose CPU time and memory are reported (oxetcd only)"),
 ];
 
-/// A command with its flags and those of the whole program.
+/// The usage line, description and flags of a subcommand.
 #[derive(Clone, Debug)]
 struct Command {
-    /// `put [flags]`, without the program's name.
+    /// Usage line without the program name, for example `put [flags]`.
     usage: &'static str,
     about: &'static str,
     flags: &'static [Flag],
@@ -69,7 +69,7 @@ impl Command {
         Given::read(self.flags.iter().chain(self.globals), words)
     }
 
-    /// The usage text after an error or for `--help`.
+    /// Returns the usage text printed after an error or for `--help`.
     fn usage_text(&self) -> String {
         let own = flag_usages_and_help(self.flags, self.name());
         let globals = match self.globals {
@@ -80,12 +80,12 @@ impl Command {
     }
 }
 
-/// Why a command did not do its work.
+/// An error that terminates a command.
 #[derive(Debug)]
 pub enum Problem {
-    /// The command line is wrong: text and usage, exit 255.
+    /// The command line is invalid. Prints the message and the usage, and exits with code 255.
     Usage(String),
-    /// Something else: text, exit 1.
+    /// The command failed. Prints the message and exits with code 1.
     Failed(String),
 }
 
@@ -95,10 +95,10 @@ impl<E: fmt::Display> From<E> for Problem {
     }
 }
 
-/// The outcome of a command.
+/// The result of running a command.
 pub type Done = Result<(), Problem>;
 
-/// A command: its line and what it does.
+/// A subcommand's definition and the function that runs it.
 struct Entry {
     command: Command,
     run: fn(&Given) -> Done,
@@ -123,12 +123,12 @@ fn entries() -> Vec<Entry> {
     vec![
         ours(
             "compare [flags]",
-            "Two servers side by side: alternating runs, medians, ratios",
+            "Compare two servers in alternating runs and report medians and ratios",
             compare::COMPARE,
             compare::compare,
         ),
-        ours("floors [flags]", "Bare HTTP/2, bare gRPC, bare group commit", compare::FLOORS, compare::floors),
-        ours("floor-server http2|grpc", "A bare server, until it is ended", &[], compare::floor_server),
+        ours("floors [flags]", "Measure the baseline cost of HTTP/2, gRPC and group commit without etcd", compare::FLOORS, compare::floors),
+        ours("floor-server http2|grpc", "Run the minimal server that the floors command measures, until terminated", &[], compare::floor_server),
         load("lease-keepalive [flags]", "Benchmark lease keepalive", lease::FLAGS, lease::run),
         load("mvcc put [flags]", "Benchmark put performance of storage, without a server", mvcc::FLAGS, mvcc::run),
         load("put [flags]", "Benchmark put", kv::PUT, kv::put),
@@ -152,7 +152,7 @@ fn entries() -> Vec<Entry> {
     ]
 }
 
-/// The table that completion works on. It lives as long as the program, which ends when the answer is printed.
+/// Builds the command tree for shell completion. It is leaked, because the process exits after printing the completions.
 fn completions() -> &'static Program {
     let known = |entry: Entry| cobra::Command {
         usage: entry.command.usage,
@@ -172,13 +172,13 @@ fn completions() -> &'static Program {
     Box::leak(Box::new(Program { root, groups: &[], pointer: "", repeats_errors: Repeats::Line, former: &[] }))
 }
 
-/// Runs the program with its arguments.
+/// Runs the tool with the given command-line arguments and returns the exit code.
 pub fn run(words: &[String]) -> ExitCode {
     if words.first().is_some_and(|word| word == "completion" || word.starts_with("__complete")) {
         return ExitCode::from(cobra::run(completions(), words.iter().map(OsString::from).collect()));
     }
     let entries = entries();
-    // Flags may stand before the command.
+    // Flags may precede the subcommand.
     let root = Command { usage: "[command]", about: "", flags: GLOBALS, globals: &[] };
     let Some((place, entry)) = find(words, &entries) else {
         return without_command(words, &root, &entries);
@@ -195,7 +195,7 @@ pub fn run(words: &[String]) -> ExitCode {
     }
 }
 
-/// The first word that is neither a flag nor a flag's value.
+/// Finds the subcommand, which is the first argument that is neither a flag nor a flag value.
 fn find<'a>(words: &[String], entries: &'a [Entry]) -> Option<(usize, &'a Entry)> {
     let mut skip = false;
     for (place, word) in words.iter().enumerate() {
@@ -203,7 +203,7 @@ fn find<'a>(words: &[String], entries: &'a [Entry]) -> Option<(usize, &'a Entry)
             continue;
         }
         match word.strip_prefix("--") {
-            // A command's own flags aren't known yet; whatever is no switch of all commands takes a value, as with cobra.
+            // The subcommand's flags are not known yet. Like cobra, assume that any flag other than a global boolean takes a value.
             Some(text) if !text.contains('=') => {
                 skip = text != "help" && !GLOBALS.iter().any(|flag| flag.name == text && flag.kind == Kind::Bool);
             }
@@ -232,8 +232,7 @@ fn without_command(words: &[String], root: &Command, entries: &[Entry]) -> ExitC
 
 fn overview(root: &Command, entries: &[Entry]) -> String {
     let mut text =
-        "A load tool for etcd's API: the workloads and reports of etcd's benchmark, and side-by-side tables.\n\n\
-                    Available Commands:\n"
+        "A load generator for the etcd API. It runs the workloads of etcd's benchmark tool and compares servers.\n\nAvailable Commands:\n"
             .to_owned();
     let named = entries.iter().map(|entry| (entry.command.name(), entry.command.about));
     for (name, about) in named.chain([("completion", COMPLETION_ABOUT)]) {
@@ -296,7 +295,7 @@ Global Flags:
         assert_eq!(PUT.usage_text(), expected);
     }
 
-    /// The tables' defaults are values of their kinds.
+    /// Checks that every flag's default value is valid for the flag's type.
     #[test]
     fn every_command_reads_an_empty_line() {
         for entry in entries() {

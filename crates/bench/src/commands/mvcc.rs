@@ -1,7 +1,6 @@
-//! `mvcc put`: puts into the state machine itself, in this process and without a server.
+//! The `mvcc put` command, which benchmarks the store in-process, without a server.
 //!
-//! It is driven as a member drives it: entries are applied in memory, and checkpoints take what came of them to the page store,
-//! each time that so many puts wait or the last one is so long ago. Who puts then waits for it, as with Go's.
+//! As in a member, entries are applied in memory and then flushed to the backend. A flush happens after `--batch-limit` puts or `--batch-interval` milliseconds. The put that triggers it waits for it, as in Go etcd.
 
 use super::{Done, Problem};
 use crate::given::Given;
@@ -33,13 +32,13 @@ pub const FLAGS: &[Flag] = &[
     Flag::new("batch-limit", Kind::Int, "10000", "A limit of batched transaction"),
 ];
 
-/// The file of the page store, in the current folder. It has no name any more when the puts begin.
+/// Name of the backend file in the current directory. It is unlinked before the puts begin.
 const FILE: &str = "mvcc-bench";
 
-/// `mvcc put`
+/// Runs the `mvcc put` command.
 pub fn run(parsed: &Given) -> Done {
     if parsed.args != ["put"] {
-        return Err(Problem::Usage("the one benchmark of the storage engine is mvcc put".to_owned()));
+        return Err(Problem::Usage("mvcc supports only one subcommand: mvcc put".to_owned()));
     }
     let processors = profile_to(parsed.text("cpuprofile"), "cpu")?;
     let memory = profile_to(parsed.text("memprofile"), "heap")?;
@@ -74,7 +73,7 @@ fn profile_to(path: &str, what: &str) -> Result<Option<File>, Problem> {
     if path.is_empty() { Ok(None) } else { File::create(path).map(Some).map_err(failed) }
 }
 
-/// The log that is applied: puts of random keys and values, alone or several in a transaction.
+/// Generates the raft entries to apply: puts of random keys and values, either single or grouped in transactions.
 fn entries(parsed: &Given, ops: usize) -> Vec<Entry> {
     let (key, value) = (parsed.size("key-size"), parsed.size("value-size"));
     let mut random = Random::own();
@@ -96,8 +95,9 @@ fn entries(parsed: &Given, ops: usize) -> Vec<Entry> {
 
 struct Engine {
     store: Store,
-    /// Puts between two checkpoints, and the time.
+    /// Maximum number of puts between two backend flushes.
     limit: usize,
+    /// Maximum time between two backend flushes.
     interval: Duration,
     waiting: usize,
     last: Instant,
@@ -107,7 +107,7 @@ impl Engine {
     fn open(parsed: &Given) -> Result<Engine, Problem> {
         if Path::new(FILE).exists() {
             return Err(Problem::Failed(format!(
-                "there is a {FILE} in this folder, which this would overwrite: remove it"
+                "{FILE} already exists in the current directory and would be overwritten; remove it first"
             )));
         }
         let store = Store::open(RealDisk::shared(), Path::new(FILE), Options::default())?;
@@ -121,7 +121,7 @@ impl Engine {
         })
     }
 
-    /// Applies an entry of so many puts; inside, why they were refused.
+    /// Applies an entry that contains `puts` puts, and flushes if due. The inner result reports whether the store accepted the request.
     fn apply(&mut self, entry: &Entry, puts: usize) -> Result<Result<(), api::Error>, Problem> {
         let reply = self.store.apply(entry)?.reply;
         self.store.publish();

@@ -1,4 +1,4 @@
-//! What the commands share: the target, plans, printing.
+//! Code shared by the load commands: connection settings, run plans and report output.
 
 use super::{Done, Problem};
 use crate::control::{self, Control};
@@ -15,24 +15,24 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-/// Where to, as whom, how much.
+/// The parsed flags and connection settings of one benchmark command.
 #[derive(Debug)]
 pub struct Session<'a> {
     pub parsed: &'a Given,
     pub target: Target,
-    /// Processes whose CPU time and memory are shown.
+    /// IDs of the server processes whose CPU time and memory are reported.
     pub servers: Vec<u32>,
 }
 
 impl<'a> Session<'a> {
-    /// Reads the global flags, binds to a core, logs in.
+    /// Applies the global flags: pins the process to a core, authenticates, and selects the endpoints.
     pub fn start(parsed: &'a Given) -> Result<Session<'a>, Problem> {
         affinity::raise_file_limit();
         if let Ok(core) = usize::try_from(parsed.int("pin")) {
             affinity::pin(core)?;
         }
         let pids =
-            parsed.list("server-pid").iter().map(|pid| pid.parse::<u32>().map_err(|_| format!("not a pid: {pid}")));
+            parsed.list("server-pid").iter().map(|pid| pid.parse::<u32>().map_err(|_| format!("invalid process ID in --server-pid: {pid}")));
         let servers = pids.collect::<Result<Vec<_>, _>>()?;
         Usage::of_all(&servers).map_err(|error| format!("--server-pid: {error}"))?;
         let mut target = target(parsed)?;
@@ -45,13 +45,13 @@ impl<'a> Session<'a> {
         Ok(Session { parsed, target, servers })
     }
 
-    /// Runs a workload with as many connections and clients as the flags say.
+    /// Runs `workload` with the numbers of connections and clients given by the flags.
     pub fn run<W: Workload>(&self, total: u64, pace: Pace, workload: W) -> Result<Outcome, Problem> {
         let (plan, workload) = (self.plan(total, pace), Arc::new(workload));
         self.show(plan.total, |issued| runner::run_seen(&plan, &workload, issued), Cost::of)
     }
 
-    /// Runs a load; shows how far it is, and at its end what it cost.
+    /// Runs `load` with a progress indicator, and then prints its resource usage to stderr.
     pub fn show<T>(
         &self,
         total: Option<u64>,
@@ -67,7 +67,7 @@ impl<'a> Session<'a> {
         match &cost.servers {
             _ if self.servers.is_empty() => {}
             Some(usage) => err!("{}", usage_text(usage, &cost)),
-            None => errln!("--server-pid: a server ended meanwhile: its CPU time and memory are not known"),
+            None => errln!("--server-pid: a server exited during the run, so its CPU time and memory are unavailable"),
         }
         Ok(outcome)
     }
@@ -88,27 +88,27 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// How long the load goes on, whatever the total.
+    /// Returns `--duration` if it is set. It overrides the total request count.
     pub fn duration(&self) -> Option<Duration> {
         Some(self.parsed.duration("duration")).filter(|duration| !duration.is_zero())
     }
 
-    /// The pace of a rate flag, open loop or token bucket.
+    /// Returns the pacing for `rate` requests per second: open loop with `--open-loop`, and a token bucket otherwise. Zero means unlimited.
     pub fn pace(&self, rate: u64, burst: u64) -> Result<Pace, Problem> {
         match (rate, self.parsed.is("open-loop")) {
-            (0, true) => Err(Problem::Failed("--open-loop needs a rate".to_owned())),
+            (0, true) => Err(Problem::Failed("--open-loop requires a nonzero request rate".to_owned())),
             (0, false) => Ok(Pace::Unlimited),
             (rate, true) => Ok(Pace::Open { rate: rate as f64 }),
             (rate, false) => Ok(Pace::Bucket { rate: rate as f64, burst }),
         }
     }
 
-    /// A report as etcd prints it.
+    /// Formats a report like etcd's `benchmark` tool.
     pub fn report(&self, samples: &Samples, elapsed: Duration) -> String {
         Report::new(samples, elapsed, self.parsed.is("precise")).text()
     }
 
-    /// Writes the perfdash file if it is asked for.
+    /// Writes a perfdash report file if `--report-perfdash` is set.
     pub fn perfdash(&self, operation: &str, samples: &Samples) -> Done {
         if self.parsed.is("report-perfdash") {
             let path = perfdash::write(operation, samples)?;
@@ -118,7 +118,7 @@ impl<'a> Session<'a> {
     }
 }
 
-/// What a load came to, for the lines on stderr.
+/// Request counts and resource usage of a run, for the summary on stderr.
 #[derive(Clone, Copy, Debug)]
 pub struct Cost {
     pub done: u64,
@@ -126,12 +126,12 @@ pub struct Cost {
     pub elapsed: Duration,
     /// CPU time this process used.
     pub own_cpu: Duration,
-    /// What the servers had used before and after, if they are there.
+    /// Resource usage of the servers before and after the run, or `None` if one has exited.
     pub servers: Option<[Usage; 2]>,
 }
 
 impl Cost {
-    /// Of a load of requests.
+    /// Extracts the request counts and resource usage from a run's outcome.
     pub fn of(outcome: &Outcome) -> Cost {
         Cost {
             done: outcome.done(),
@@ -155,7 +155,7 @@ fn target(parsed: &Given) -> Result<Target, Problem> {
     })
 }
 
-/// TLS where the first endpoint's scheme asks for it, and without a scheme where there are files for it; as clientv3.
+/// Returns the TLS configuration, if any. Like clientv3, uses TLS if the first endpoint has the `https` scheme, or has no scheme while certificate files are given.
 fn secure(parsed: &Given) -> Result<Option<Arc<tls::Client>>, Problem> {
     let settings = tls::Settings {
         cert: parsed.text("cert").to_owned(),
@@ -174,7 +174,7 @@ fn secure(parsed: &Given) -> Result<Option<Arc<tls::Client>>, Problem> {
     Ok(Some(Arc::new(client.map_err(Problem::Failed)?)))
 }
 
-/// `name:password`, or a name whose password is asked for.
+/// Parses `--user` as `name:password`, and prompts for the password if it is omitted.
 fn login(user: &str) -> io::Result<Option<Login>> {
     if user.is_empty() {
         return Ok(None);
@@ -188,7 +188,7 @@ fn login(user: &str) -> io::Result<Option<Login>> {
 
 fn leader(target: &Target) -> Result<Target, Problem> {
     let leads = |target: &Target| {
-        // An endpoint that is not there does not lead.
+        // Treat an unreachable endpoint as not being the leader.
         let status = Control::open(target).and_then(|mut control| control.status());
         status.is_ok_and(|status| status.header.is_some_and(|header| header.member_id == status.leader))
     };

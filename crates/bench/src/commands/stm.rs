@@ -1,4 +1,4 @@
-//! `stm`.
+//! The `stm` command, which benchmarks software transactional memory.
 
 use super::{Done, Problem, Session};
 use crate::given::Given;
@@ -27,7 +27,7 @@ pub const FLAGS: &[Flag] = &[
     Flag::new("rate", Kind::Int, "0", "Maximum STM transactions per second (0 is no limit)"),
 ];
 
-/// `stm`
+/// Runs the `stm` command.
 pub fn run(parsed: &Given) -> Done {
     let stm = workload(parsed)?;
     let session = Session::start(parsed)?;

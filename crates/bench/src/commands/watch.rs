@@ -1,7 +1,6 @@
-//! `watch`, `watch-latency`, `watch-get`.
+//! The `watch`, `watch-latency` and `watch-get` commands.
 //!
-//! etcd's `watch` reports how long its own loop took over an event that has come; here an event's time is from the sending
-//! of its put. Layout and counts are etcd's.
+//! The `watch` command of etcd's `benchmark` tool reports only how long it takes to process an event that has already arrived. This tool measures event latency from when the put was sent. The report format and the counts are the same.
 
 use super::session::Cost;
 use super::{Done, Problem, Session};
@@ -43,12 +42,12 @@ pub const GET: &[Flag] = &[
     Flag::new("events", Kind::Int, "8", "Number of events per watcher"),
 ];
 
-/// Streams a connection bears before etcd's tool warns.
+/// Number of streams per connection at which etcd's `benchmark` tool prints a warning.
 const STREAMS_PER_CONN: usize = 100;
-/// A put's value needs room for its number.
+/// Default value size in bytes, enough to hold the put's sequence number.
 const VALUE: usize = 8;
 
-/// `watch`
+/// Runs the `watch` command.
 pub fn watch(parsed: &Given) -> Done {
     let keys = watched_keys(parsed)?;
     let session = Session::start(parsed)?;
@@ -61,7 +60,7 @@ pub fn watch(parsed: &Given) -> Done {
     };
     let (streams, conns) = (plan.streams, plan.conns);
     if streams / STREAMS_PER_CONN + 1 > conns {
-        errln!("{streams} streams on {conns} connections: use more, servers may limit the streams of one");
+        errln!("{streams} streams on {conns} connections may exceed the server's limit of streams per connection; use more connections");
     }
     let outcome = run(&session, &plan)?;
     session.perfdash("watch-make", &outcome.creation)?;
@@ -72,7 +71,7 @@ pub fn watch(parsed: &Given) -> Done {
     failed_puts(&outcome)
 }
 
-/// `watch-latency`
+/// Runs the `watch-latency` command.
 pub fn latency(parsed: &Given) -> Done {
     let session = Session::start(parsed)?;
     let rate = parsed.count("put-rate");
@@ -81,7 +80,7 @@ pub fn latency(parsed: &Given) -> Done {
         watchers_per_stream: parsed.size("watchers-per-stream"),
         prev_kv: parsed.is("prevkv"),
         value_size: parsed.size("val-size"),
-        // etcd's bucket holds a second's puts here, and one everywhere else.
+        // etcd's `benchmark` tool allows a burst of one second of puts for this command, and a burst of one for all others.
         pace: session.pace(rate, rate.max(1))?,
         origin: Origin::Answered,
         ..plan(&session)
@@ -95,7 +94,7 @@ pub fn latency(parsed: &Given) -> Done {
     failed_puts(&outcome)
 }
 
-/// `watch-get`
+/// Runs the `watch-get` command.
 pub fn get(parsed: &Given) -> Done {
     let session = Session::start(parsed)?;
     let work = WatchGet {
@@ -114,7 +113,7 @@ pub fn get(parsed: &Given) -> Done {
     Ok(())
 }
 
-/// Puts what the watchers of `watch-get` will read; the first put's revision.
+/// Writes the events that the watchers of `watch-get` replay, and returns the revision of the first one.
 fn put_events(session: &Session<'_>, events: u64) -> Result<i64, Problem> {
     let mut control = Control::open(&session.target)?;
     let mut first = 0;
@@ -127,7 +126,7 @@ fn put_events(session: &Session<'_>, events: u64) -> Result<i64, Problem> {
     Ok(first)
 }
 
-/// What `watch` and `watch-latency` share.
+/// Returns the plan settings common to `watch` and `watch-latency`.
 fn plan(session: &Session<'_>) -> Plan {
     let parsed = session.parsed;
     let duration = session.duration();
@@ -149,7 +148,7 @@ fn plan(session: &Session<'_>) -> Plan {
     }
 }
 
-/// Connections that streams are spread over: etcd's tool gives them to clients, and a client has one.
+/// Returns the number of connections to spread streams over. It is capped by `--clients`, because etcd's `benchmark` tool assigns streams to clients, which have one connection each.
 fn conns(parsed: &Given) -> usize {
     parsed.size("conns").min(parsed.size("clients")).max(1)
 }
@@ -173,7 +172,7 @@ fn watched_keys(parsed: &Given) -> Result<Vec<Bytes>, Problem> {
     for number in 0..parsed.count("watched-key-total").max(1) {
         let number = if parsed.is("sequential-keys") { number % space } else { random.below(space) };
         let key = encoder.key(i64::try_from(number).unwrap_or(i64::MAX));
-        keys.push(Bytes::copy_from_slice(key.ok_or_else(|| format!("keys of {size} bytes do not hold {number}"))?));
+        keys.push(Bytes::copy_from_slice(key.ok_or_else(|| format!("--key-size of {size} bytes is too small for key number {number}"))?));
     }
     Ok(watch::distinct(keys))
 }

@@ -1,8 +1,6 @@
-//! Copies of data folders that behave on the disk as the folders they were made of.
+//! Copies data directories while preserving their on-disk allocation.
 //!
-//! A log that was preallocated and not yet written costs more to append to than one whose blocks were written before: a
-//! copy that filled the rest with zeros would make every `fdatasync` cheaper. So holes stay holes, and room that was
-//! reserved is reserved again.
+//! Appending to a preallocated WAL costs more than overwriting blocks that were written before, so a copy padded with zeros would make every `fdatasync` cheaper. Holes therefore stay holes, and preallocated space is preallocated again.
 
 use rustix::fs::{Advice, FallocateFlags, SeekFrom, fadvise, fallocate, seek, syncfs};
 use rustix::io::Errno;
@@ -11,11 +9,10 @@ use std::io::{self, Read as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
-/// Bytes of a block as `stat` counts them.
+/// Size in bytes of the blocks that `stat` counts.
 const BLOCK: u64 = 512;
 
-/// Copies a folder with all that is in it into the empty folder `to`; the copy is on the disk when this returns, so that
-/// its writing disturbs nothing.
+/// Recursively copies `from` into the empty directory `to`, and syncs the copy so that writeback does not disturb the measurement.
 pub fn folder(from: &Path, to: &Path) -> io::Result<()> {
     entries(from, to)?;
     Ok(syncfs(File::open(to)?)?)
@@ -40,7 +37,7 @@ fn file(from: &Path, to: &Path) -> io::Result<()> {
     let (source, copy) = (File::open(from)?, File::create(to)?);
     let metadata = source.metadata()?;
     reserve(&copy, &metadata)?;
-    // No reading ahead: what was reserved and is in the page cache counts as written when the next copy looks.
+    // Disable readahead, because preallocated space that is in the page cache would look like data to the next copy.
     fadvise(&source, 0, None, Advice::Random)?;
     let mut place = 0;
     while let Some(start) = data_from(&source, place)? {
@@ -52,7 +49,7 @@ fn file(from: &Path, to: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives `copy` its length, with blocks where the source has them all.
+/// Sets the length of `copy`, and preallocates it if the source is fully allocated.
 fn reserve(copy: &File, source: &Metadata) -> io::Result<()> {
     let has_all = source.len() > 0 && source.blocks().saturating_mul(BLOCK) >= source.len();
     if has_all && fallocate(copy, FallocateFlags::empty(), 0, source.len()).is_ok() {
@@ -61,7 +58,7 @@ fn reserve(copy: &File, source: &Metadata) -> io::Result<()> {
     copy.set_len(source.len())
 }
 
-/// Where the next bytes that were written begin.
+/// Returns the start of the next data region at or after `offset`, skipping holes.
 fn data_from(file: &File, place: u64) -> io::Result<Option<u64>> {
     match seek(file, SeekFrom::Data(place)) {
         Ok(start) => Ok(Some(start)),
@@ -83,7 +80,7 @@ mod tests {
             (TempDir::new(&std::env::temp_dir(), "copy-test")?, TempDir::new(&std::env::temp_dir(), "copy-test")?);
         fs::create_dir(from.path().join("wal"))?;
         let mut log = File::create(from.path().join("wal/0.wal"))?;
-        // Where the file system has no such call, the log is sparse as well.
+        // If the file system does not support `fallocate`, the WAL is sparse too.
         let _ = fallocate(&log, FallocateFlags::empty(), 0, LEN);
         log.set_len(LEN)?;
         log.write_all(b"a record")?;
@@ -95,7 +92,7 @@ mod tests {
             let (source, copy) = (from.path().join(name), to.path().join(name));
             let blocks = |path: &Path| fs::metadata(path).map(|metadata| metadata.blocks() * BLOCK >= LEN);
             assert_eq!(blocks(&source)?, blocks(&copy)?, "{name}");
-            // Room that was reserved and never written counts as a hole, until it is read.
+            // Preallocated, unwritten space is reported as a hole until it is read.
             let written_behind = |path: &Path| File::open(path).and_then(|file| data_from(&file, LEN / 2));
             assert_eq!(written_behind(&source)?, None, "{name}");
             assert_eq!(written_behind(&copy)?, None, "{name}");

@@ -1,4 +1,4 @@
-//! What goes on beside an open-loop load: the tails are compared while it does.
+//! Background workloads that run concurrently with an open-loop put load, to measure their effect on tail latency.
 
 use crate::conn::Conn;
 use crate::control::Control;
@@ -17,33 +17,33 @@ use std::time::Duration;
 use tokio::task::LocalSet;
 use tokio::time::{Instant, timeout_at};
 
-/// Clients that list everything.
+/// Number of clients that list all keys.
 const LISTERS: usize = 20;
-/// How often it looks whether the load has begun.
+/// Interval for polling whether the measured load has started.
 const LOOK: Duration = Duration::from_millis(1);
 
-/// A disturbance.
+/// A background workload that competes with the measured puts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disturbance {
-    /// A watcher of everything, this many revisions behind, catches up, and then the next one.
+    /// Watchers on all keys that start `behind` revisions in the past and catch up, one after another.
     Watch {
         behind: u64,
     },
-    /// A compaction of this many revisions.
+    /// A compaction that discards `revisions` revisions.
     Compact {
         revisions: u64,
     },
     Defragment,
-    /// Twenty clients list all keys over and over.
+    /// Twenty clients that repeatedly list all keys.
     List {
         keys: u64,
-        /// No two of their requests are the same.
+        /// Whether every list request is made different from all others.
         distinct: bool,
     },
 }
 
 impl Disturbance {
-    /// Revisions that must have been written before.
+    /// Returns the number of revisions that must be preloaded for this workload.
     pub fn history(self) -> u64 {
         match self {
             Disturbance::Watch { behind } => behind,
@@ -53,15 +53,14 @@ impl Disturbance {
     }
 }
 
-/// What it did: how long it took, and how many events or lists.
+/// The duration of a background workload and the number of events or requests that it completed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Done {
     pub took: Duration,
     pub count: u64,
 }
 
-/// Starts a disturbance on a thread of its own, when the load that it is to disturb has `issued` its first request. A compaction
-/// lasts as long as it takes, the others `duration`; `over` becomes true at the end.
+/// Spawns a thread that runs `workload` as soon as `issued` shows that the measured load has started. A compaction runs to completion, and other workloads run for `duration`. Sets `finished` at the end.
 pub fn start(
     what: Disturbance,
     target: &Target,
@@ -71,7 +70,7 @@ pub fn start(
 ) -> JoinHandle<Result<Done, Failure>> {
     let (target, issued, over) = (target.clone(), issued.clone(), over.clone());
     std::thread::spawn(move || {
-        // It shares the load's core; its own work must not delay the measured requests.
+        // This thread shares a core with the load generator and must not delay the measured requests.
         crate::affinity::give_way();
         while issued.load(Ordering::Relaxed) == 0 {
             std::thread::sleep(LOOK);
@@ -100,7 +99,7 @@ fn disturb(what: Disturbance, target: &Target, duration: Duration) -> Result<u64
     }
 }
 
-/// What is over sooner than the run would hardly show in its percentiles.
+/// Repeats `run_once` for `duration`, because a short background operation would barely affect the run's percentiles.
 fn again_and_again(duration: Duration, mut once: impl FnMut(Instant) -> Result<u64, Failure>) -> Result<u64, Failure> {
     let end = Instant::now() + duration;
     let mut count = once(end)?;
@@ -110,7 +109,7 @@ fn again_and_again(duration: Duration, mut once: impl FnMut(Instant) -> Result<u
     Ok(count)
 }
 
-/// Reads all events from `start` to `newest`, in order, or those that come before `end`; how many. Some servers take minutes.
+/// Watches from revision `start` to `newest`, checks the event order, and returns the number of events. Stops at `deadline`, because some servers take minutes.
 fn catch_up(target: &Target, start: i64, newest: i64, end: Instant) -> Result<u64, Failure> {
     let runtime = runtime().map_err(|error| Failure::Transport(error.to_string()))?;
     let read = async {
@@ -128,7 +127,7 @@ fn catch_up(target: &Target, start: i64, newest: i64, end: Instant) -> Result<u6
                 events += 1;
             });
             if seen.ok_or_else(malformed)?.canceled || !ordered {
-                return Err(Failure::Wrong("canceled or out of order while catching up".to_owned()));
+                return Err(Failure::Wrong("watch was canceled or delivered events out of order while catching up".to_owned()));
             }
         }
         Ok(events)
@@ -142,17 +141,17 @@ fn everything(start_revision: i64) -> Bytes {
     watch::framed(create)
 }
 
-/// Lists of all keys, which are counted as they come. To keep twenty would take the load's core and machine 600 MB of fresh memory.
+/// A workload that lists all keys and counts them as they arrive. Buffering twenty responses would cost the load generator 600 MB of newly allocated memory.
 struct Lists {
     keys: u64,
     distinct: bool,
 }
 
 impl Lists {
-    /// `newest`: the revision of this client's last list.
+    /// Lists all keys once and validates the response. `newest` is the revision of this client's previous list.
     async fn list(&self, newest: &mut i64, conn: &mut Conn, sequence: u64) -> Result<(), Failure> {
         let all = Bytes::from_static(&[0]);
-        // A limit beyond all keys changes nothing else.
+        // A limit above the key count makes the request unique without changing its result.
         let limit = if self.distinct { i64::from(i32::MAX).saturating_add_unsigned(sequence) } else { 0 };
         let request =
             pb::RangeRequest { key: all.clone(), range_end: all, limit, serializable: true, ..Default::default() };
@@ -164,12 +163,12 @@ impl Lists {
         };
         single_in_parts(conn.ask(Rpc::Range, frame(&request)).await?, count).await?;
         if revision < *newest {
-            return Err(Failure::Wrong(format!("revision {revision} after {newest}")));
+            return Err(Failure::Wrong(format!("revision went backward: {revision} after {newest}")));
         }
         *newest = revision;
         match kvs == self.keys {
             true => Ok(()),
-            false => Err(Failure::Wrong(format!("{kvs} pairs instead of {}", self.keys))),
+            false => Err(Failure::Wrong(format!("got {kvs} keys, expected {}", self.keys))),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! One row on one server, once.
+//! Runs one benchmark once against one server.
 
 use super::disturb::{self, Disturbance, Done};
 use super::rows::{FEW, Kind, Row, Sizes, State};
@@ -21,43 +21,43 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Bytes of a key.
+/// Key size in bytes.
 const KEY_SIZE: usize = 32;
-/// Puts in one transaction of the preload; etcd's limit is 128.
+/// Number of puts per preload transaction. etcd allows at most 128.
 const PRELOAD_OPS: u64 = 100;
 const PRELOAD_CLIENTS: usize = 32;
-/// Clients that put the preload's revisions one by one.
+/// Number of clients that write the preloaded revision history, one put per revision.
 const HISTORY_CLIENTS: usize = 512;
-/// Neighbouring keys that a read of `txn-mixed` asks for.
+/// Number of adjacent keys that each read in `txn-mixed` requests.
 const MIXED_WIDTH: usize = 10;
-/// Any seed: all values are the same random bytes.
+/// Arbitrary seed for the random value that all puts share.
 const VALUE_SEED: u64 = 1;
-/// Streams of the watch rows; the watchers are spread over them.
+/// Number of streams that the watch benchmarks spread their watchers over.
 const WATCH_STREAMS: usize = 10;
 const WATCH_CONNS: usize = 10;
-/// A disturbance that lasts longer is measured so long.
+/// Maximum measurement time, even if the background workload runs longer.
 const DISTURBED_MAX: Duration = Duration::from_secs(120);
-/// Between two rounds: ending the watchers of one is no part of the next.
+/// Pause between rounds, so that tearing down one round's watchers does not affect the next.
 const SETTLE: Duration = Duration::from_millis(100);
 
-/// Start of the names of the runs' folders.
+/// Name prefix of each run's data directory.
 const RUN_DIR: &str = "oxetcd-bench";
 
-/// How long and how, and the states that runs begin on.
+/// Runs benchmarks. Holds the run settings and the preloaded data directories that runs start from.
 #[derive(Debug)]
 pub struct Measure {
     pub sizes: Sizes,
     pub place: Place,
     pub duration: Duration,
     pub warmup: Duration,
-    /// Of loads that take turns: how long each lasts, about.
+    /// Approximate duration of each round when a run alternates between the baseline and the loaded case.
     pub round: Duration,
-    /// Puts a second of the open-loop rows.
+    /// Puts per second in the open-loop benchmarks.
     pub open_rate: f64,
     pub seeds: Seeds,
 }
 
-/// What one run of one row gave: metrics by name, in the table's order, and errors.
+/// The results of one benchmark run: named metrics in table order, and error counts.
 #[derive(Clone, Debug, Default)]
 pub struct Figures {
     pub metrics: Vec<(&'static str, f64)>,
@@ -65,17 +65,17 @@ pub struct Figures {
 }
 
 impl Figures {
-    /// What stands for a run that came to nothing.
+    /// Returns the result of a run that failed without producing metrics.
     pub fn of_error(error: &io::Error) -> Figures {
-        Figures { metrics: Vec::new(), errors: BTreeMap::from([(format!("no figures: {error}"), 1)]) }
+        Figures { metrics: Vec::new(), errors: BTreeMap::from([(format!("run failed: {error}"), 1)]) }
     }
 
-    /// The load tool's CPU time a request as a share of the server's.
+    /// Returns the load generator's CPU time per request as a fraction of the server's.
     pub fn load_share(&self) -> Option<f64> {
         Some(self.get(LOAD_CPU)? / self.get(SERVER_CPU).filter(|cpu| *cpu > 0.0)?)
     }
 
-    /// A metric by name.
+    /// Returns the value of the metric called `name`.
     pub fn get(&self, name: &str) -> Option<f64> {
         self.metrics.iter().find(|(metric, _)| *metric == name).map(|(_, value)| *value)
     }
@@ -93,7 +93,7 @@ impl Figures {
         self.note_errors(samples);
     }
 
-    /// The puts that are watched: their own rate and times.
+    /// Adds the throughput and latency of the puts in a watch benchmark.
     fn puts(&mut self, samples: &Samples, elapsed: Duration) {
         let distribution = samples.distribution();
         self.push("puts /s", distribution.len() as f64 / elapsed.as_secs_f64().max(f64::MIN_POSITIVE));
@@ -108,11 +108,11 @@ impl Figures {
         }
     }
 
-    /// p99 as a multiple of what it was without a disturbance; `names` are those of that one's p50, p90 and p99.
+    /// Adds the ratio of the loaded p99 to the baseline p99 as metric `name`, and the baseline's p50, p90 and p99 as `names`.
     fn against_calm(&mut self, name: &'static str, one: &Samples, calm: &Samples, names: [&'static str; 3]) {
         self.note_errors(calm);
         if one.is_empty() || calm.is_empty() {
-            self.errors.insert(format!("{name}: no request was answered in one of the two"), 1);
+            self.errors.insert(format!("{name}: no request succeeded in the baseline run or in the loaded run"), 1);
             return;
         }
         let calm = calm.distribution();
@@ -124,7 +124,7 @@ impl Figures {
 
     fn cost(&mut self, servers: &Option<[Usage; 2]>, own: Duration, operations: u64) {
         let Some([before, after]) = servers else {
-            self.errors.insert("a server ended meanwhile".to_owned(), 1);
+            self.errors.insert("a server exited during the run".to_owned(), 1);
             return;
         };
         let per_op = |cpu: Duration| cpu.as_secs_f64() * 1e6 / operations.max(1) as f64;
@@ -141,11 +141,11 @@ impl Figures {
     }
 }
 
-/// Names of metrics that are compared with the floors or with targets.
+/// Names of the metrics that are compared with the transport and disk floors or with performance targets.
 pub const RATE: &str = "rate /s";
 pub const P50: &str = "p50 ms";
 pub const P99: &str = "p99 ms";
-/// … of a server with itself, in the same run: as many clients, undisturbed, without watchers.
+/// Names of the metrics that compare a server with itself in the same run: with fewer clients, without background load, or without watchers.
 pub const RATE_TO_FEW: &str = "rate ÷ that of 1000 clients";
 pub const P99_TO_CALM: &str = "p99 ÷ undisturbed";
 pub const P99_TO_CALM_AFTER: &str = "p99 ÷ undisturbed after";
@@ -158,11 +158,11 @@ pub const RSS_ANON_RESTARTED: &str = "RssAnon restarted MiB";
 pub const RESTART: &str = "restart to first read s";
 pub const SERVER_CPU: &str = "server CPU µs/op";
 pub const LOAD_CPU: &str = "load CPU µs/op";
-/// What the host of a virtual machine took from all its processors during a run.
+/// Name of the metric for CPU steal time during a run, summed over all virtual CPUs.
 pub const STOLEN: &str = "stolen % of a core";
 
 impl Measure {
-    /// Starts `side`, brings it to where the row begins, and measures the row.
+    /// Starts the server, with preloaded data if needed, and runs the benchmark `row`.
     pub fn row(&mut self, row: &Row, side: &Side) -> io::Result<Figures> {
         let mut server = match row.state(&self.sizes) {
             None => Running::start(side, &self.place, RUN_DIR)?,
@@ -175,14 +175,14 @@ impl Measure {
             Kind::Open { disturbance } => self.open(row, &server, disturbance),
             _ => self.closed(row, &server),
         }?;
-        // Of all processors together: a few in a hundred of the two that count make a p99 the host's.
+        // Report steal time, summed over all CPUs. A few percent on the server or load core is enough for the hypervisor to dominate the p99.
         if let Some((before, after)) = stolen.zip(procs::stolen()) {
             figures.push(STOLEN, 100.0 * after.saturating_sub(before).div_duration_f64(begun.elapsed()));
         }
         Ok(figures)
     }
 
-    /// The closed-loop put rate of `side` with the clients of the open-loop rows.
+    /// Measures the server's closed-loop put rate, using the client count of the open-loop benchmarks.
     pub fn peak(&mut self, side: &Side) -> io::Result<f64> {
         let row = Row { name: "peak".to_owned(), kind: Kind::Put { single: false }, clients: self.sizes.open_clients };
         Ok(self.row(&row, side)?.get(RATE).unwrap_or_default())
@@ -200,12 +200,12 @@ impl Measure {
         Put { space: self.space(keys, sequential), value: self.value() }
     }
 
-    /// A plan of closed-loop load on a server.
+    /// Returns a closed-loop plan for `row` that also samples the resource usage of `server`.
     fn plan_for(server: &Running, row: &Row) -> Plan {
         Plan { servers: server.pids(), ..Measure::plan(&server.target(), row.conns(), row.clients) }
     }
 
-    /// A plan of closed-loop load.
+    /// Returns a closed-loop plan without a rate limit or a stop condition.
     pub fn plan(target: &Target, conns: usize, clients: usize) -> Plan {
         Plan {
             target: target.clone(),
@@ -221,7 +221,7 @@ impl Measure {
         }
     }
 
-    /// A server that holds `state`.
+    /// Starts a server on a copy of the preloaded data described by `state`.
     fn seeded(&mut self, side: &Side, state: State) -> io::Result<Running> {
         let keys =
             TxnPut { space: self.space(state.keys, true), value: self.value(), ops: PRELOAD_OPS.min(state.keys) };
@@ -239,7 +239,7 @@ impl Measure {
             }
             Kind::Lease => runner::run(plan, &Arc::new(KeepAlive)),
             Kind::TxnMixed => runner::run(plan, &Arc::new(self.mixed())),
-            Kind::Open { .. } | Kind::Watch { .. } | Kind::Load => Err(io::Error::other("not a closed loop")),
+            Kind::Open { .. } | Kind::Watch { .. } | Kind::Load => Err(io::Error::other("row is not a closed-loop benchmark")),
         }
     }
 
@@ -268,14 +268,13 @@ impl Measure {
         Ok(figures)
     }
 
-    /// The run in rounds: how many, and how long each is.
+    /// Returns the number of rounds in a run and the duration of each.
     fn rounds(&self) -> (u32, Duration) {
         let rounds = (self.duration.div_duration_f64(self.round.max(SETTLE)).round() as u32).max(1);
         (rounds, self.duration / rounds)
     }
 
-    /// A disturbed load lasts as long as its disturbance, and is compared with the same load just before. What can be ended at any
-    /// time takes turns with that.
+    /// Measures open-loop puts. With a background workload, the puts run for as long as it does and are compared with a baseline taken just before. Workloads that can be stopped at any time alternate with the baseline in rounds.
     fn open(&self, row: &Row, server: &Running, disturbance: Option<Disturbance>) -> io::Result<Figures> {
         let put = Arc::new(self.put(self.sizes.keys, false));
         let plan = Plan { pace: Pace::Open { rate: self.open_rate }, ..Measure::plan_for(server, row) };
@@ -300,10 +299,10 @@ impl Measure {
             (elapsed, servers) = (elapsed + outcome.elapsed, outcome.servers);
             match beside {
                 Ok(more) => done = Done { took: done.took + more.took, count: done.count + more.count },
-                Err(failure) => *figures.errors.entry(format!("disturbance: {failure}")).or_default() += 1,
+                Err(failure) => *figures.errors.entry(format!("background workload failed: {failure}")).or_default() += 1,
             }
         }
-        // A host stalls now and then, and a longer time is more likely to hold that: the calm lasts as long as the disturbance.
+        // Extend the baseline to the length of the loaded run, because a longer run is more likely to include a host stall.
         let after = |duration| {
             std::thread::sleep(SETTLE);
             undisturbed(duration).map(|outcome| together(&outcome))
@@ -314,11 +313,11 @@ impl Measure {
         }
         figures.rate_and_times(&disturbed, elapsed);
         figures.against_calm(P99_TO_CALM, &disturbed, &calm, CALM);
-        // The calm before it follows the copy of a large database, and a disk that is still restless of that flatters the ratio.
+        // Take a second baseline after the compaction. The first one follows the copy of a large database, and a disk that is still busy with it makes the ratio look too good.
         if compacts {
             figures.against_calm(P99_TO_CALM_AFTER, &disturbed, &after(elapsed)?, AFTER);
         }
-        // What the disturbance costs is not the puts'.
+        // Report only memory, because the background workload's CPU time cannot be attributed to the puts.
         if let Some([_, after]) = &servers {
             figures.memory(after);
         }
@@ -327,7 +326,7 @@ impl Measure {
         Ok(figures)
     }
 
-    /// Where puts have a rate, they take turns with the same puts when nobody watches.
+    /// Measures a watch benchmark. If the puts have a fixed rate, rounds alternate with a baseline that has no watchers.
     fn watch(&self, row: &Row, server: &Running, keys: usize, rate: Option<u64>) -> io::Result<Figures> {
         let (rounds, each) = if rate.is_some() { self.rounds() } else { (1, self.duration) };
         let plan = watch::Plan {
@@ -371,7 +370,7 @@ impl Measure {
         Ok(figures)
     }
 
-    /// The first keys of the key space.
+    /// Returns the first `keys` keys of the key space.
     fn first_keys(&self, keys: usize) -> Vec<Bytes> {
         let mut encoder = self.space(keys as u64, true).encoder();
         (0..keys).filter_map(|key| encoder.key(key as i64).map(Bytes::copy_from_slice)).collect()
@@ -389,7 +388,7 @@ impl Measure {
         let count = Control::open(&server.target()).and_then(|mut control| control.count()).map_err(runner::refused)?;
         figures.push("count after restart ms", counting.elapsed().as_secs_f64() * 1e3);
         if u64::try_from(count) != Ok(self.sizes.load_keys) {
-            figures.errors.insert(format!("{count} keys after the restart"), 1);
+            figures.errors.insert(format!("wrong key count after the restart: {count}"), 1);
         }
         let usage = server.usage()?;
         let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
@@ -399,7 +398,7 @@ impl Measure {
     }
 }
 
-/// The plan's puts for as long as a disturbance lasts, and what that did.
+/// Runs the puts in `plan` for as long as the background workload lasts, and returns the results of both.
 fn beside(
     what: Disturbance,
     duration: Duration,
@@ -410,13 +409,13 @@ fn beside(
     let beside = disturb::start(what, &plan.target, duration, &issued, &over);
     let plan = Plan { duration: Some(DISTURBED_MAX), over: Some(over), ..plan.clone() };
     let outcome = runner::run_seen(&plan, put, &issued);
-    // Where the load could not begin, the disturbance must come to its end all the same.
+    // Unblock the background thread even if the load failed to start, so that it can be joined.
     issued.fetch_max(1, Ordering::Relaxed);
-    let done = beside.join().unwrap_or_else(|_| Err(Failure::Transport("its thread panicked".to_owned())));
+    let done = beside.join().unwrap_or_else(|_| Err(Failure::Transport("background thread panicked".to_owned())));
     Ok((outcome?, done))
 }
 
-/// Writes all keys, then revisions to random ones of them.
+/// Writes every key once, and then overwrites random keys to build up the revision history.
 fn preload(target: &Target, state: State, keys: TxnPut, history: Put) -> io::Result<()> {
     let plan = Measure::plan(target, PRELOAD_CLIENTS, PRELOAD_CLIENTS);
     let txns = Plan { total: Some(state.keys.div_ceil(PRELOAD_OPS)), ..plan.clone() };
@@ -438,7 +437,7 @@ fn rate(outcome: &Outcome) -> f64 {
     outcome.done() as f64 / outcome.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
 }
 
-/// Nothing may fail before the measurement.
+/// Returns an error if any preload or warm-up request failed.
 fn all_well(outcome: &Outcome) -> io::Result<()> {
     outcome.lanes.iter().try_for_each(well)
 }

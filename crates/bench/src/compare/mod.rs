@@ -1,4 +1,4 @@
-//! Two servers side by side: each row in alternating runs, one server at a time, in folders of their own.
+//! Compares two servers. Each benchmark (a row of the result table) runs alternately against both, one server at a time, each in its own data directory.
 
 pub mod copy;
 pub mod disturb;
@@ -18,7 +18,7 @@ use std::fs::File;
 use std::io::{self, Write};
 use table::{Pairs, Results};
 
-/// All that a comparison needs.
+/// The configuration of a comparison between two servers.
 #[derive(Debug)]
 pub struct Comparison {
     pub a: Side,
@@ -27,12 +27,12 @@ pub struct Comparison {
     pub pairs: usize,
     pub measure: Measure,
     pub floors: Floors,
-    /// One JSON object a run is appended here.
+    /// File to which one JSON object per run is appended.
     pub json: Option<File>,
 }
 
 impl Comparison {
-    /// Runs all rows; the table is written to `out` row by row, so that a long run shows what it has.
+    /// Runs all benchmarks. Writes the table to `out` row by row, so that partial results are visible during a long run.
     pub fn run(&mut self, out: &mut impl Write) -> io::Result<()> {
         if self.measure.open_rate <= 0.0 && self.rows.iter().any(|row| matches!(row.kind, rows::Kind::Open { .. })) {
             self.measure.open_rate = self.half_of_the_slower_peak()?;
@@ -49,7 +49,7 @@ impl Comparison {
         self.below(&results, out)
     }
 
-    /// What follows from all rows together.
+    /// Writes the summary after the result table: the performance targets and the load generator's CPU share.
     fn below(&self, results: &Results, out: &mut impl Write) -> io::Result<()> {
         write!(out, "{}", targets::table(results, self.measure.place.members))?;
         write!(out, "{}", table::load_shares(&self.load_shares(results)))
@@ -79,10 +79,10 @@ impl Comparison {
         Ok(pairs)
     }
 
-    /// One run. A server that fails leaves its error in the table, and the other rows go on.
+    /// Runs one benchmark once against one server. A server failure is reported in the table and does not stop the comparison.
     fn one(&mut self, row: &Row, pair: usize, side: &Side) -> io::Result<Figures> {
         let figures = self.measure.row(row, side).unwrap_or_else(|error| Figures::of_error(&error));
-        // The first metric of a row is its rate.
+        // The first metric of every benchmark is its throughput.
         let (metric, rate) = figures.metrics.first().copied().unwrap_or((measure::RATE, 0.0));
         let failed: u64 = figures.errors.values().sum();
         errln!("{row}, pair {}, {}: {metric} {rate:.0}, {failed} errors", pair + 1, side.name);

@@ -1,9 +1,9 @@
-//! The rows of the table: what each measures, by name.
+//! The benchmarks that `compare` can run. Each one is a named row of the result table.
 
 use super::disturb::Disturbance;
 use std::fmt;
 
-/// Rows of `--rows all`, in the table's order.
+/// The benchmarks selected by `--rows all`, in table order.
 pub const ALL: [&str; 30] = [
     "put-1",
     "put-64",
@@ -37,30 +37,31 @@ pub const ALL: [&str; 30] = [
     "load",
 ];
 
-/// Sizes that rows share.
+/// Size parameters shared by all benchmarks.
 #[derive(Clone, Copy, Debug)]
 pub struct Sizes {
-    /// Keys of the key space.
+    /// Number of keys in the key space.
     pub keys: u64,
+    /// Value size in bytes.
     pub value: usize,
-    /// Keys of the row `load`.
+    /// Number of keys written by the `load` benchmark.
     pub load_keys: u64,
-    /// Revisions that the disturbing watcher is behind.
+    /// Number of revisions that the background watcher must catch up on.
     pub behind: u64,
-    /// Revisions that the disturbing compaction discards.
+    /// Number of revisions that the background compaction discards.
     pub compacted: u64,
-    /// Watchers of the watch rows.
+    /// Number of watchers in the watch benchmarks.
     pub watchers: usize,
-    /// Clients that put in the watch rows without a rate.
+    /// Number of put clients in the watch benchmarks that have no rate limit.
     pub watch_put_clients: usize,
-    /// Clients of the open-loop rows.
+    /// Number of clients in the open-loop benchmarks.
     pub open_clients: usize,
 }
 
-/// What a row does.
+/// The workload of a benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Puts to random keys of the key space, or all to one key.
+    /// Puts to random keys in the key space, or to one key if `single` is set.
     Put {
         single: bool,
     },
@@ -69,28 +70,28 @@ pub enum Kind {
     },
     Lease,
     TxnMixed,
-    /// Puts at a given rate, times from when they were due.
+    /// Open-loop puts at a fixed rate, with latency measured from the scheduled send time.
     Open {
         disturbance: Option<Disturbance>,
     },
-    /// Watchers spread over `keys` keys; puts to those keys at a rate, or as fast as they are answered.
+    /// Watchers spread over `keys` keys, with `rate` puts per second to those keys, or as many as possible if `rate` is `None`.
     Watch {
         keys: usize,
         rate: Option<u64>,
     },
-    /// Loads many keys, restarts, reads.
+    /// Writes many keys, restarts the server, and measures the time to the first read.
     Load,
 }
 
-/// What a server holds before a row begins.
+/// The data that is loaded into a server before a benchmark starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct State {
     pub keys: u64,
-    /// Revisions written to random ones of the keys when all were there.
+    /// Number of additional puts to random keys after all keys were created.
     pub history: u64,
 }
 
-/// A row.
+/// One benchmark, which is shown as a row of the result table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     pub name: String,
@@ -99,7 +100,7 @@ pub struct Row {
 }
 
 impl Row {
-    /// The row of a name such as `put-64` or `open-put-compact`. Client counts are free.
+    /// Parses a benchmark name such as `put-64` or `open-put-compact`. Any positive client count is accepted.
     pub fn parse(name: &str, sizes: &Sizes) -> Option<Row> {
         let row = |kind, clients| Some(Row { name: name.to_owned(), kind, clients });
         if let Some(disturbance) = name.strip_prefix("open-put") {
@@ -117,12 +118,12 @@ impl Row {
         row(closed(start)?, last.parse().ok().filter(|clients| *clients > 0)?)
     }
 
-    /// Connections: one a client up to a hundred.
+    /// Returns the number of connections: one per client, up to 100.
     pub fn conns(&self) -> usize {
         self.clients.min(CONNS_MAX)
     }
 
-    /// What must be there before; `None`: nothing.
+    /// Returns the data to preload, or `None` if the benchmark starts with an empty server.
     pub fn state(&self, sizes: &Sizes) -> Option<State> {
         let history = match self.kind {
             Kind::Open { disturbance } => disturbance.map_or(0, Disturbance::history),
@@ -132,7 +133,7 @@ impl Row {
         Some(State { keys: sizes.keys, history })
     }
 
-    /// The share of the requests that wait for the disk.
+    /// Returns the fraction of measured requests that wait for a disk sync.
     pub fn writes(&self) -> f64 {
         match self.kind {
             Kind::Put { .. } | Kind::Open { .. } | Kind::Load => 1.0,
@@ -141,18 +142,18 @@ impl Row {
         }
     }
 
-    /// Whether the row itself says how many requests there are a second.
+    /// Returns whether the benchmark sends requests at a fixed rate.
     pub fn is_paced(&self) -> bool {
         matches!(self.kind, Kind::Open { .. } | Kind::Watch { rate: Some(_), .. })
     }
 }
 
 const CONNS_MAX: usize = 100;
-/// Rows with more clients are compared with as many.
+/// Benchmarks with more clients than this are also run with this client count, to show how throughput scales.
 pub const FEW: usize = 1000;
-/// Clients of the row `load`.
+/// Number of clients in the `load` benchmark.
 pub const LOAD_CLIENTS: usize = 256;
-/// Clients that put in the watch rows with a rate.
+/// Number of put clients in the fixed-rate watch benchmarks.
 const PACED_PUT_CLIENTS: usize = 16;
 
 fn disturbance_of(name: &str, sizes: &Sizes) -> Option<Option<Disturbance>> {
@@ -189,7 +190,7 @@ impl fmt::Display for Row {
 pub mod tests {
     use super::*;
 
-    /// Small ones.
+    /// Small benchmark sizes for unit tests.
     pub const SIZES: Sizes = Sizes {
         keys: 100,
         value: 8,

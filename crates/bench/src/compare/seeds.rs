@@ -1,28 +1,27 @@
-//! Preloaded states, each made once: the runs that need one start on copies of it.
+//! Preloaded data directories (seeds). Each is built once, and runs start from copies of it.
 //!
-//! Go etcd takes minutes to write half a million revisions, and a row needs them ten times over. A seed is what a server
-//! leaves when it is ended after the load; it goes when the comparison is over.
+//! Go etcd takes minutes to write half a million revisions, and one benchmark needs them for ten runs. A seed is the data directory of a server that was loaded and then stopped. It is deleted when the comparison ends.
 
 use super::rows::State;
 use super::server::{Place, Running, Side};
 use std::io;
 use std::time::Instant;
 
-/// The data of one server in one state.
+/// The preloaded data directory for one server and one dataset.
 #[derive(Debug)]
 struct Seed {
     side: Side,
     state: State,
-    /// Ended.
+    /// The stopped server, which owns the data directory.
     server: Running,
 }
 
-/// All seeds there are.
+/// A cache of preloaded data directories.
 #[derive(Debug, Default)]
 pub struct Seeds(Vec<Seed>);
 
 impl Seeds {
-    /// A server of `side` on a copy of `state`; the first time `load` brings a new one there.
+    /// Starts a server on a copy of the preloaded data for `state`. On first use, calls `load` on a fresh server to create that data.
     pub fn start(
         &mut self,
         side: &Side,
@@ -54,7 +53,7 @@ impl Seed {
         let mut server = Running::start(side, place, &format!("seed-{}-{keys}-{history}", side.name))?;
         load(&server)?;
         server.rest()?;
-        errln!("seed of {}, {keys} keys, {history} revisions more: {:.1} s", side.name, since.elapsed().as_secs_f64());
+        errln!("preloaded {} with {keys} keys and {history} more revisions in {:.1} s", side.name, since.elapsed().as_secs_f64());
         Ok(Seed { side: side.clone(), state, server })
     }
 }

@@ -1,4 +1,4 @@
-//! Servers under comparison: started here in folders of their own, bound to a core, ended by their process id.
+//! Manages the servers under comparison. Each runs in its own directory, is pinned to a core, and is stopped by PID.
 
 use super::copy;
 use crate::affinity;
@@ -15,24 +15,24 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// How long a start may take; a restart with a million keys reads them first.
+/// Maximum startup time. It is long because a server that restarts with a million keys must read them first.
 const START_PATIENCE: Duration = Duration::from_secs(120);
-/// How long a server may take to end before it is killed.
+/// Time that a server has to shut down before it is killed.
 const STOP_PATIENCE: Duration = Duration::from_secs(30);
 const STOP_CHECK: Duration = Duration::from_millis(5);
-/// A quota no row reaches: 16 GiB.
+/// Flag that sets a backend quota of 16 GiB, which no benchmark reaches.
 const QUOTA: &str = "--quota-backend-bytes=17179869184";
 
-/// One of the two servers.
+/// The name and command line of one of the two servers being compared.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Side {
     pub name: String,
-    /// The program and flags of its own.
+    /// The binary, followed by any extra flags.
     pub command: Vec<String>,
 }
 
 impl Side {
-    /// Reads `name=CMD`; a text without `=` is a program that is its own name.
+    /// Parses `name=COMMAND`. Without the `name=` part, the name is taken from the last path component.
     pub fn parse(text: &str) -> Option<Side> {
         let (name, command) = match text.split_once('=') {
             Some((name, command)) if !name.contains(['/', ' ']) => (name.to_owned(), command),
@@ -43,18 +43,18 @@ impl Side {
     }
 }
 
-/// Where and how servers run.
+/// The environment that both servers run in: directory, CPU core, cluster size and TLS.
 #[derive(Clone, Debug)]
 pub struct Place {
-    /// Below this folder; it must be on a real disk.
+    /// Parent of the data directories. It must be on a real disk.
     pub dir: PathBuf,
     pub core: Option<usize>,
     pub members: usize,
-    /// Without: all is plain text.
+    /// TLS certificates, or `None` for plaintext.
     pub certs: Option<Certs>,
 }
 
-/// TLS for clients and members, each with a certificate that the other side wants to see.
+/// Certificates for mutual TLS on client and peer connections.
 #[derive(Clone, Debug)]
 pub struct Certs {
     folder: PathBuf,
@@ -62,12 +62,12 @@ pub struct Certs {
 }
 
 impl Certs {
-    /// Reads what `contrib/tls-setup/tls-setup` left in its folder.
+    /// Loads the certificates that `contrib/tls-setup/tls-setup` generated in `dir`.
     ///
     /// # Errors
-    /// A file is missing, or no certificate.
+    /// Fails if a file is missing or invalid.
     pub fn open(folder: &Path) -> Result<Certs, String> {
-        // Servers run elsewhere.
+        // Use an absolute path, so that the servers' flags do not depend on their working directory.
         let folder = folder.canonicalize().map_err(|e| format!("{}: {e}", folder.display()))?;
         let path = |name: &str| folder.join(name).display().to_string();
         let settings = tls::Settings {
@@ -95,14 +95,14 @@ impl Certs {
     }
 }
 
-/// A folder that goes with its owner.
+/// A temporary directory that is removed on drop.
 #[derive(Debug)]
 pub struct TempDir(PathBuf);
 
 static NEXT: AtomicU64 = AtomicU64::new(0);
 
 impl TempDir {
-    /// Makes an empty folder below `parent` whose name begins with `name`.
+    /// Creates an empty directory under `parent` whose name starts with `name`.
     pub fn new(parent: &Path, name: &str) -> io::Result<TempDir> {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         let path = parent.join(format!("{name}-{}-{number}", std::process::id()));
@@ -110,7 +110,7 @@ impl TempDir {
         Ok(TempDir(path))
     }
 
-    /// The folder.
+    /// Returns the path of the directory.
     pub fn path(&self) -> &Path {
         &self.0
     }
@@ -118,19 +118,19 @@ impl TempDir {
 
 impl Drop for TempDir {
     fn drop(&mut self) {
-        // What cannot be removed is left in a folder for temporary files.
+        // Ignore errors, because at worst some temporary files are left behind.
         let _ = std::fs::remove_dir_all(&self.0);
     }
 }
 
-/// The ports of a member.
+/// The client and peer ports of a member.
 #[derive(Clone, Copy, Debug)]
 struct Ports {
     client: u16,
     peer: u16,
 }
 
-/// A server that runs: one member or several. Its end is its drop.
+/// A running server with one or more members. Dropping it stops them.
 #[derive(Debug)]
 pub struct Running {
     side: Side,
@@ -138,20 +138,19 @@ pub struct Running {
     dir: TempDir,
     ports: Vec<Ports>,
     children: Vec<Child>,
-    /// From the start of the process to the answer of a linearizable read.
+    /// Time from process start to the first successful linearizable read.
     pub first_read: Duration,
 }
 
 impl Running {
-    /// Starts `side` in a folder of its own, named `name` and a number, and waits until it answers.
+    /// Starts the server in a new directory whose name starts with `name`, and waits until it serves reads.
     pub fn start(side: &Side, place: &Place, name: &str) -> io::Result<Running> {
         let dir = TempDir::new(&place.dir, name)?;
         let ports = (0..place.members.max(1)).map(|_| free_ports()).collect::<io::Result<Vec<_>>>()?;
         Running::launched(side, place, dir, ports)
     }
 
-    /// Starts another one on a copy of the data of this one, which must have ended ([`Running::rest`]). Members know each
-    /// other by their ports, so these stay the same.
+    /// Starts a new server on a copy of this server's data. Call [`RunningServer::shutdown`] first. The ports are reused, because members have persisted each other's peer URLs.
     pub fn copied(&self) -> io::Result<Running> {
         let dir = TempDir::new(&self.place.dir, &format!("copy-{}", self.side.name))?;
         copy::folder(self.dir.path(), dir.path())?;
@@ -165,15 +164,15 @@ impl Running {
         Ok(running)
     }
 
-    /// Ends it; its data stay as long as this value. An error where it had to be killed.
+    /// Stops the server and keeps its data until this value is dropped. Returns an error if a member had to be killed.
     pub fn rest(&mut self) -> io::Result<()> {
         if self.stop() {
             return Ok(());
         }
-        Err(io::Error::other(format!("{} did not end within {STOP_PATIENCE:?}", self.side.name)))
+        Err(io::Error::other(format!("{} did not exit within {STOP_PATIENCE:?}", self.side.name)))
     }
 
-    /// Ends it and starts it on the same data; `first_read` is then of this start.
+    /// Restarts the server on the same data and updates `first_read`.
     pub fn restart(&mut self) -> io::Result<()> {
         self.stop();
         self.launch()
@@ -193,12 +192,12 @@ impl Running {
                 self.first_read = took;
                 Ok(())
             }
-            Err(error) => Err(io::Error::other(format!("{} does not serve: {error}\n{}", self.side.name, self.log()))),
+            Err(error) => Err(io::Error::other(format!("{} did not become ready: {error}\n{}", self.side.name, self.log()))),
         }
     }
 
     fn command(&self, member: usize) -> io::Result<Command> {
-        let (program, flags) = self.side.command.split_first().ok_or_else(|| io::Error::other("no command"))?;
+        let (program, flags) = self.side.command.split_first().ok_or_else(|| io::Error::other("server command is empty"))?;
         let certs = self.place.certs.as_ref();
         let scheme = if certs.is_some() { "https" } else { "http" };
         let url = |port: u16| format!("{scheme}://127.0.0.1:{port}");
@@ -241,7 +240,7 @@ impl Running {
         Target { secure, ..Target::new(&format!("127.0.0.1:{port}")) }
     }
 
-    /// Where the load goes: the leader.
+    /// Returns the endpoint to send load to: the leader, or the first member if no leader is found.
     pub fn target(&self) -> Target {
         let targets = self.ports.iter().map(|ports| self.target_at(ports.client));
         let leads = |target: &Target| {
@@ -252,17 +251,17 @@ impl Running {
         targets.next().unwrap_or_else(|| self.any_target())
     }
 
-    /// What its processes use now.
+    /// Returns the current CPU time and memory usage, summed over all members.
     pub fn usage(&self) -> io::Result<Usage> {
         Usage::of_all(&self.pids())
     }
 
-    /// The members' processes.
+    /// Returns the members' process IDs.
     pub fn pids(&self) -> Vec<u32> {
         self.children.iter().map(Child::id).collect()
     }
 
-    /// Ends all members; false where one had to be killed.
+    /// Stops all members. Returns `false` if any had to be killed.
     fn stop(&mut self) -> bool {
         let mut willingly = true;
         for mut child in self.children.drain(..) {
@@ -278,10 +277,10 @@ impl Drop for Running {
     }
 }
 
-/// Asks a process to end, and kills it where it does not: false.
+/// Sends SIGTERM to `child` and waits for it to exit. On timeout, kills it and returns `false`.
 pub fn end(child: &mut Child) -> bool {
     if let Some(pid) = i32::try_from(child.id()).ok().and_then(Pid::from_raw) {
-        // It may have ended already.
+        // Ignore the error, because the process may already have exited.
         let _ = kill_process(pid, Signal::TERM);
     }
     let since = Instant::now();
@@ -296,8 +295,7 @@ pub fn end(child: &mut Child) -> bool {
     false
 }
 
-/// Ports to choose from. A seed's copies need its ports again, minutes later: these are below those that the kernel gives
-/// to outgoing connections (from 32768 on), so the load cannot take them meanwhile.
+/// Port range for servers. Copies of a preloaded server reuse its ports minutes later, so the range lies below the ephemeral ports (32768 and up) that outgoing connections could take.
 const PORTS: std::ops::Range<u16> = 16_384..32_768;
 static PORTS_TRIED: AtomicU16 = AtomicU16::new(0);
 
@@ -305,7 +303,7 @@ fn free_ports() -> io::Result<Ports> {
     Ok(Ports { client: free_port()?, peer: free_port()? })
 }
 
-/// A port that nobody listens on; no port is given twice. Each process begins at a place of its own.
+/// Returns an unused port, which is different on each call. The search starts at an offset derived from the PID.
 fn free_port() -> io::Result<u16> {
     let start = std::process::id().wrapping_mul(PORTS_APART) as u16;
     for _ in PORTS {
@@ -318,7 +316,7 @@ fn free_port() -> io::Result<u16> {
     Err(io::Error::other("no free port"))
 }
 
-/// Ports between the places at which processes with neighbouring numbers begin: more than one tries in a usual run.
+/// Distance between the first ports of processes with consecutive PIDs. It exceeds the number of ports that a typical run tries.
 const PORTS_APART: u32 = 211;
 
 #[cfg(test)]

@@ -1,17 +1,17 @@
-//! Medians, ratios and their spread, as a Markdown table.
+//! Formats comparison results as a Markdown table of medians, ratios and ranges.
 
 use super::measure::{Figures, P50, RATE, SERVER_CPU};
 use super::rows::{Kind, Row};
 use crate::floors::Floors;
 use std::fmt::Write;
 
-/// A row's runs: pairs of (a, b), in the order they ran.
+/// The runs of one benchmark, as (first server, second server) pairs in execution order.
 pub type Pairs = Vec<(Figures, Figures)>;
 
-/// Rows with their runs, in the order they ran.
+/// All benchmarks with their runs, in execution order.
 pub type Results = Vec<(Row, Pairs)>;
 
-/// The table's head for two servers.
+/// Returns the table header for the servers named `a` and `b`.
 pub fn head(a: &str, b: &str) -> String {
     format!(
         "| row | metric | {a}: median (min–max) | {b}: median (min–max) | {a} ÷ {b}: median (min–max) | % of floor {a} / {b} |\n\
@@ -19,10 +19,10 @@ pub fn head(a: &str, b: &str) -> String {
     )
 }
 
-/// The lines of one row.
+/// Returns the table lines for one benchmark: one per metric, followed by any errors.
 pub fn lines(row: &Row, pairs: &Pairs, floors: &Floors) -> String {
     let mut text = String::new();
-    // A run that came to nothing has no metrics.
+    // Take the metric names from the most complete run, because a failed run has none.
     let metrics = pairs.iter().flat_map(|(a, b)| [&a.metrics, &b.metrics]).max_by_key(|metrics| metrics.len());
     for (place, (metric, _)) in metrics.into_iter().flatten().enumerate() {
         let values: Vec<(f64, f64)> =
@@ -46,8 +46,9 @@ fn cells(row: &Row, metric: &str, values: &[(f64, f64)], floors: &Floors) -> Str
     format!("{} | {} | {} | {floor}", spread(&a), spread(&b), spread(&ratios))
 }
 
-/// How near to the floor: the rate's share of the floor's, the floor's CPU time's share of this one. Where the rate is
-/// given, what tells is the time: the share of one bare put in it, which waits for no other.
+/// Returns how close a metric is to its floor (the same measurement without etcd logic), in percent.
+///
+/// Throughput is divided by the floor's, and the floor's CPU time is divided by the server's. For fixed-rate benchmarks, the floor latency of one uncontended put is divided by the measured p50.
 fn share(row: &Row, metric: &str, values: &[f64], floors: &Floors) -> Option<f64> {
     let floor = match row.kind {
         Kind::Watch { .. } => floors.events?,
@@ -66,7 +67,7 @@ fn errors(text: &mut String, pairs: &Pairs) {
     for (pair, (a, b)) in pairs.iter().enumerate() {
         for (side, figures) in [("first", a), ("second", b)] {
             for (error, count) in &figures.errors {
-                // A server's log may stand in it, line by line.
+                // The error may contain a multi-line server log, which must fit in one table cell.
                 let error = error.trim_end().replace('\n', " · ").replace('|', "\\|");
                 let _ = writeln!(text, "| | **error** | pair {}, {side} server: {count} × {error} | | | |", pair + 1);
             }
@@ -74,12 +75,12 @@ fn errors(text: &mut String, pairs: &Pairs) {
     }
 }
 
-/// The quotients of pairs, where there is one.
+/// Returns `a / b` for each pair, skipping pairs where `b` is zero.
 pub fn ratios(values: impl Iterator<Item = (f64, f64)>) -> Vec<f64> {
     values.filter(|(_, b)| *b != 0.0).map(|(a, b)| a / b).collect()
 }
 
-/// `median (min–max)`.
+/// Formats `values` as `median (min–max)`.
 pub fn spread(values: &[f64]) -> String {
     let Some(median) = median(values) else {
         return "–".to_owned();
@@ -89,7 +90,7 @@ pub fn spread(values: &[f64]) -> String {
     format!("{} ({}–{})", rounded(median), rounded(least), rounded(greatest))
 }
 
-/// The rows' largest shares of the load tool's CPU time in the server's, as a sentence each server.
+/// Returns one sentence per server that reports the highest ratio of load generator CPU time to server CPU time.
 pub fn load_shares(shares: &[(String, String, f64)]) -> String {
     let mut text = String::new();
     let mut sides: Vec<&String> = shares.iter().map(|(side, _, _)| side).collect();
@@ -106,7 +107,7 @@ pub fn load_shares(shares: &[(String, String, f64)]) -> String {
     text
 }
 
-/// The middle value; the mean of the two middle ones.
+/// Returns the median, which is the mean of the two middle values for an even count.
 pub fn median(values: &[f64]) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
@@ -118,7 +119,7 @@ pub fn median(values: &[f64]) -> Option<f64> {
     }
 }
 
-/// Three significant digits, or the whole number.
+/// Formats `value` with about three significant digits, keeping all digits before the decimal point.
 pub fn rounded(value: f64) -> String {
     match value.abs() {
         size if size >= 100.0 => format!("{value:.0}"),
@@ -178,10 +179,10 @@ mod tests {
     #[test]
     fn a_run_that_came_to_nothing_leaves_its_error() {
         let row = Row { name: "put-1".to_owned(), kind: Kind::Put { single: false }, clients: 1 };
-        let nothing = Figures::of_error(&std::io::Error::other("it ended\na log | of it\n"));
+        let nothing = Figures::of_error(&std::io::Error::other("server exited\nlog | line\n"));
         let text = lines(&row, &vec![(nothing, figures(5.0, 1.0))], &Floors::default());
         assert!(text.contains("| put-1 | rate /s | – | – | – |"), "{text}");
-        assert!(text.contains("no figures: it ended · a log \\| of it | | | |\n"), "{text}");
+        assert!(text.contains("run failed: server exited · log \\| line | | | |\n"), "{text}");
     }
 
     #[test]

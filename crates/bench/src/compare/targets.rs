@@ -1,5 +1,4 @@
-//! The product's promises as bounds on measured ratios: the first server against the second, or against itself in the same
-//! run.
+//! oxetcd's performance targets, expressed as bounds on measured ratios. A ratio compares the first server either with the second one or with its own baseline from the same run.
 
 use super::measure::{
     Figures, P50, P99, P99_TO_CALM, P99_TO_CALM_AFTER, PUT_P99_TO_CALM, RATE, RATE_TO_FEW, RESTART, RSS_ANON,
@@ -9,7 +8,7 @@ use super::table::{Results, median, ratios, rounded};
 use Bound::{AtLeast, AtMost};
 use std::fmt::Write;
 
-/// Where a ratio must be.
+/// A lower or upper bound on a measured ratio.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Bound {
     AtLeast(f64),
@@ -32,15 +31,15 @@ impl Bound {
     }
 }
 
-/// Bounds on metrics of some rows: names, or beginnings of names before a `*`.
+/// A performance target: benchmark names, a metric and a bound. A name that ends in `*` matches by prefix.
 type Target = (&'static [&'static str], &'static str, Bound);
 
 const THIRD: f64 = 1.0 / 3.0;
 const HALF: f64 = 0.5;
-/// % of a core that the host may take without a word: who takes more than a hundredth of the time makes the p99.
+/// CPU steal time, in percent of a core, above which a result gets a warning. Above 1%, the hypervisor determines the p99.
 const STOLEN_MAX: f64 = 1.0;
 
-/// The first server divided by the second, in the same row.
+/// Targets for the first server's metric divided by the second server's in the same benchmark.
 const AGAINST_SECOND: &[Target] = &[
     (&["put-1000", "put-one-1000"], RATE, AtLeast(3.0)),
     (&["put-64", "put-one-64"], RATE, AtLeast(2.0)),
@@ -61,7 +60,7 @@ const AGAINST_SECOND: &[Target] = &[
     (&["load"], RESTART, AtMost(THIRD)),
 ];
 
-/// The first server's own ratios.
+/// Targets for ratios of the first server to its own baseline.
 const AGAINST_ITSELF: &[Target] = &[
     (&["open-put-*"], P99_TO_CALM, AtMost(1.2)),
     (&["open-put-compact"], P99_TO_CALM_AFTER, AtMost(1.2)),
@@ -69,14 +68,14 @@ const AGAINST_ITSELF: &[Target] = &[
     (&["put-16000", "range-s-16000", "range-l-16000"], RATE_TO_FEW, AtLeast(0.8)),
 ];
 
-/// What is promised of several members, against as many of the second server's.
+/// Targets for multi-member clusters, relative to a cluster of the same size that runs the second server.
 const OF_CLUSTERS: &[Target] = &[
     (&["put-1000"], RATE, AtLeast(2.5)),
     (&["put-1000"], SERVER_CPU, AtMost(0.4)),
     (&["put-1000"], RSS_ANON, AtMost(HALF)),
 ];
 
-/// The list of targets of the rows that ran, with what was measured; empty where there is none.
+/// Returns a table of the targets and measured values for the benchmarks that ran, or an empty string if none has a target.
 pub fn table(results: &Results, members: usize) -> String {
     let (against_second, against_itself) =
         if members > 1 { (OF_CLUSTERS, &[][..]) } else { (AGAINST_SECOND, AGAINST_ITSELF) };
@@ -91,7 +90,7 @@ pub fn table(results: &Results, members: usize) -> String {
     for target in against_itself {
         for (row, pairs) in results.iter().filter(|(row, _)| names(target, &row.name)) {
             let values: Vec<f64> = pairs.iter().filter_map(|(a, _)| a.get(target.1)).collect();
-            // What the second server fails at is no fault of the first.
+            // Ignore the second server's runs, so that its errors do not count against the first.
             let runs: Vec<_> = pairs.iter().map(|(a, _)| a).collect();
             line(&mut lines, target, &row.name, "", median(&values), &runs);
         }
@@ -99,7 +98,7 @@ pub fn table(results: &Results, members: usize) -> String {
     if lines.is_empty() {
         return lines;
     }
-    format!("\n| row | the first server's … | ÷ | target | measured | |\n|---|---|---|---|---|---|\n{lines}")
+    format!("\n| row | metric of the first server | divided by | target | measured | |\n|---|---|---|---|---|---|\n{lines}")
 }
 
 fn names((rows, ..): &Target, name: &str) -> bool {
@@ -109,7 +108,7 @@ fn names((rows, ..): &Target, name: &str) -> bool {
     })
 }
 
-/// A row with errors is no result: its target is open.
+/// Appends the table line for one target. If any run had errors, the target counts as neither met nor missed.
 fn line(text: &mut String, (_, metric, bound): &Target, row: &str, by: &str, measured: Option<f64>, runs: &[&Figures]) {
     let verdict = match measured {
         _ if runs.iter().any(|run| !run.errors.is_empty()) => "**errors**",
@@ -122,7 +121,7 @@ fn line(text: &mut String, (_, metric, bound): &Target, row: &str, by: &str, mea
     let _ = writeln!(text, "| {row} | {metric} | {by} | {} | {measured} | {verdict}{} |", bound.text(), doubt(runs));
 }
 
-/// A busy host lets targets be met as well as missed: its stalls fall on either side of a ratio.
+/// Returns a warning if CPU steal time was high. It applies to met and missed targets alike, because stalls can skew a ratio in either direction.
 fn doubt(runs: &[&Figures]) -> String {
     let stolen: Vec<f64> = runs.iter().filter_map(|run| run.get(STOLEN)).collect();
     match median(&stolen) {
@@ -137,10 +136,10 @@ mod tests {
     use super::super::table::Pairs;
     use super::*;
 
-    /// A row with pairs of runs that measured one thing.
+    /// Builds the results of a benchmark whose runs measured a single metric.
     fn result(name: &str, metric: &'static str, values: &[(f64, f64)]) -> (Row, Pairs) {
         let figures = |value| Figures { metrics: vec![(metric, value)], ..Figures::default() };
-        let row = Row::parse(name, &SIZES).expect("the tests name rows that exist");
+        let row = Row::parse(name, &SIZES).expect("row name should be valid");
         (row, values.iter().map(|(a, b)| (figures(*a), figures(*b))).collect())
     }
 
@@ -200,7 +199,7 @@ mod tests {
             let (row, mut pairs) = result("watch-1-500", PUT_P99_TO_CALM, &[(ratio, 1.0); 3]);
             for ((a, b), stolen) in pairs.iter_mut().zip(stolen) {
                 a.metrics.push((STOLEN, stolen));
-                // The second server's runs have no part in this ratio.
+                // The second server's steal time must be ignored, because this ratio involves only the first server.
                 b.metrics.push((STOLEN, 50.0));
             }
             let found = verdicts(&vec![(row, pairs)]);

@@ -1,4 +1,4 @@
-//! The bare group commit: what N writers, each waiting for its record to be on the disk, can get at best.
+//! Measures group commit alone: the best throughput and latency for N writers that each wait until their record is durable.
 
 use super::Floor;
 use crate::samples::Samples;
@@ -9,14 +9,14 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Bytes a writer's record has.
+/// Size of each writer's record, in bytes.
 const RECORD: usize = 512;
-/// Bytes of the preallocated file: a WAL segment.
+/// Size of the preallocated file in bytes, the same as a WAL segment.
 const SEGMENT: u64 = 64 << 20;
-/// Records of random bytes, so that no disk makes less of them.
+/// Multiplier that fills records with pseudorandom bytes, so that the disk cannot compress them.
 const FILLER: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// Writes batches of `writers` records with one `pwrite` and one `fdatasync` each, into a file below `dir`.
+/// Repeatedly writes a batch of `writers` records to a file in `dir`, with one `pwrite` and one `fdatasync` per batch.
 pub fn measure(dir: &Path, writers: usize, duration: Duration) -> io::Result<Floor> {
     let path = dir.join(format!("oxetcd-bench-commit-{}", std::process::id()));
     let outcome = File::create(&path).and_then(|file| run(&file, writers.max(1), duration));
@@ -51,7 +51,7 @@ fn run(file: &File, writers: usize, duration: Duration) -> io::Result<Floor> {
     })
 }
 
-/// Writes the file once, as a log does that is reused or zeroed ahead: `fdatasync` then has no extents to convert.
+/// Fills the file with zeros, like a recycled or pre-zeroed WAL segment, so that `fdatasync` has no unwritten extents to convert.
 fn zero(file: &File) -> io::Result<()> {
     let zeros = vec![0; 1 << 20];
     for place in 0..SEGMENT / zeros.len() as u64 {

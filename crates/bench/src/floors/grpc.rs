@@ -1,5 +1,4 @@
-//! The bare gRPC server: hyper and tonic, one thread. A put is decoded, its answer encoded; whoever watches gets one event
-//! after the other, encoded each, as fast as they are taken.
+//! A minimal single-threaded gRPC server built on hyper and tonic. Put only decodes the request and encodes a response. Watch encodes and streams events as fast as the client reads them.
 
 use super::{answer, event};
 use api::pb::etcdserverpb::{PutRequest, PutResponse, WatchRequest, WatchResponse};
@@ -20,7 +19,7 @@ use tonic_prost::ProstCodec;
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// Keeps a connection's streams on its thread.
+/// A hyper executor that runs a connection's streams on the current thread.
 #[derive(Clone, Copy, Debug)]
 struct Local;
 
@@ -32,7 +31,7 @@ impl<F: Future + 'static> Executor<F> for Local {
     }
 }
 
-/// The method: takes a put, answers.
+/// A Put handler that returns a fixed response.
 #[derive(Clone, Copy, Debug)]
 struct Put;
 
@@ -50,7 +49,7 @@ impl tower_service::Service<Request<PutRequest>> for Put {
     }
 }
 
-/// The other method: takes a request, answers for ever.
+/// A Watch handler that streams the same event forever.
 #[derive(Clone, Copy, Debug)]
 struct Watch;
 
@@ -80,7 +79,7 @@ async fn serve_one(request: http::Request<Incoming>) -> Result<http::Response<Bo
     Ok(tonic::server::Grpc::new(codec).unary(Put, request).await)
 }
 
-/// Serves until the process ends.
+/// Serves gRPC connections until the process exits.
 pub async fn serve(listener: TcpListener) -> io::Result<()> {
     loop {
         let (socket, _) = listener.accept().await?;
@@ -92,7 +91,7 @@ pub async fn serve(listener: TcpListener) -> io::Result<()> {
             .max_concurrent_streams(None)
             .auto_date_header(false);
         tokio::task::spawn_local(async move {
-            // A client that goes away is no concern of a floor.
+            // Ignore connection errors, because clients disconnect at the end of each run.
             let _ = builder.serve_connection(TokioIo::new(socket), service_fn(serve_one)).await;
         });
     }

@@ -1,4 +1,4 @@
-//! The bare HTTP/2 server: `h2`, fixed bytes.
+//! A minimal `h2` server that responds to every request with the same bytes.
 
 use super::answer;
 use crate::wire::frame;
@@ -8,11 +8,11 @@ use http::{HeaderMap, HeaderValue, Request, Response};
 use std::io;
 use tokio::net::{TcpListener, TcpStream};
 
-/// Windows as our server has them.
+/// HTTP/2 flow-control windows in bytes, the same as the oxetcd server's.
 const STREAM_WINDOW: u32 = 1 << 20;
 const CONNECTION_WINDOW: u32 = 16 << 20;
 
-/// Serves until the process ends.
+/// Serves HTTP/2 connections until the process exits.
 pub async fn serve(listener: TcpListener) -> io::Result<()> {
     let fixed = frame(&answer());
     loop {
@@ -20,7 +20,7 @@ pub async fn serve(listener: TcpListener) -> io::Result<()> {
         socket.set_nodelay(true)?;
         let fixed = fixed.clone();
         tokio::task::spawn_local(async move {
-            // A client that goes away is no concern of a floor.
+            // Ignore connection errors, because clients disconnect at the end of each run.
             let _ = connection(socket, fixed).await;
         });
     }

@@ -1,11 +1,11 @@
-//! What the machine allows at best: bare HTTP/2, bare gRPC, bare group commit.
+//! Measures *floors*: the best performance that this machine allows for each layer, without any etcd logic.
 //!
-//! * *HTTP/2*: the crate `h2` answers every request with the same bytes.
-//! * *gRPC*: tonic decodes a put and encodes its answer, and does nothing else.
-//! * *gRPC events*: tonic encodes events, a message each, for a few streams that take all they get.
-//! * *group commit*: all writers' records in one write and one `fdatasync`, to a preallocated file.
+//! * *HTTP/2*: an `h2` server responds to every request with the same bytes.
+//! * *gRPC*: a tonic server only decodes a put and encodes its response.
+//! * *gRPC events*: a tonic server sends one event per message on a few streams, as fast as the clients read.
+//! * *Group commit*: the records of all writers go to a preallocated file with one write and one `fdatasync`.
 //!
-//! All but the last run as a process of their own on the servers' core, under the same load tool as a server.
+//! Except for group commit, each runs as a separate process on the server core, under the same load generator as a real server.
 
 pub mod commit;
 pub mod grpc;
@@ -36,38 +36,40 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::{JoinSet, LocalSet};
 
-/// Bytes of the puts that the bare servers get: as in the tables.
+/// Key size in bytes of the puts sent to the minimal servers. Key and value sizes match the defaults of `compare`.
 const KEY: usize = 32;
 const VALUE: usize = 256;
 const CONNS_MAX: usize = 100;
 
-/// One floor.
+/// The measured performance of one layer, such as gRPC or group commit, without etcd logic.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Floor {
-    /// Requests a second.
+    /// Requests per second.
     pub rate: f64,
-    /// Microseconds of the server's CPU time a request.
+    /// Server CPU time per request, in microseconds.
     pub cpu: f64,
-    /// … and of the load tool's.
+    /// Load generator CPU time per request, in microseconds.
     pub load_cpu: f64,
-    /// Milliseconds.
+    /// Median latency, in milliseconds.
     pub p50: f64,
+    /// 99th percentile latency, in milliseconds.
     pub p99: f64,
 }
 
-/// Floors by number of clients.
+/// The baseline measurements of each layer, keyed by client count.
 #[derive(Clone, Debug, Default)]
 pub struct Floors {
     pub http2: BTreeMap<usize, Floor>,
     pub grpc: BTreeMap<usize, Floor>,
     pub commit: BTreeMap<usize, Floor>,
-    /// Of events, not of requests.
+    /// The baseline for streaming watch events. Its rate and CPU time are per event.
     pub events: Option<Floor>,
 }
 
 impl Floors {
-    /// The floor of requests of which the share `writes` waits for the disk: bare gRPC, and no more writes than bare group
-    /// commit has, for the CPU time and the median time of both. A single client waits for one after the other.
+    /// Estimates the best possible performance of a workload in which the fraction `writes` of requests waits for the disk.
+    ///
+    /// The CPU times and median latencies of gRPC and group commit add up. With several clients the two overlap, so the slower one limits throughput. A single client waits for both in sequence.
     pub fn of(&self, clients: usize, writes: f64) -> Option<Floor> {
         let grpc = self.grpc.get(&clients).copied()?;
         let Some(commit) = self.commit.get(&clients).filter(|_| writes > 0.0) else { return Some(grpc) };
@@ -77,17 +79,17 @@ impl Floors {
         Some(Floor { rate: 1.0 / seconds, cpu, p50, ..grpc })
     }
 
-    /// All floors with their names and numbers of clients.
+    /// Iterates over all measurements with their names and client counts.
     pub fn all(&self) -> impl Iterator<Item = (&'static str, usize, &Floor)> {
         let named =
-            [("HTTP/2 (h2, fixed answer)", &self.http2), ("gRPC (tonic)", &self.grpc), ("group commit", &self.commit)];
+            [("HTTP/2 (h2, fixed response)", &self.http2), ("gRPC (tonic)", &self.grpc), ("group commit", &self.commit)];
         let requests = named
             .into_iter()
             .flat_map(|(name, floors)| floors.iter().map(move |(clients, floor)| (name, *clients, floor)));
         requests.chain(self.events.iter().map(|floor| ("gRPC events (tonic)", STREAMS, floor)))
     }
 
-    /// A Markdown table.
+    /// Formats the measurements as a Markdown table.
     pub fn table(&self) -> String {
         let mut text = "| floor | clients | rate /s | p50 ms | p99 ms | server CPU µs/op | load CPU µs/op |\n\
                         |---|---|---|---|---|---|---|\n"
@@ -101,7 +103,7 @@ impl Floors {
         text
     }
 
-    /// One JSON object a floor.
+    /// Returns one JSON object per measurement.
     pub fn json(&self) -> Vec<serde_json::Value> {
         let line = |(name, clients, floor): (&str, usize, &Floor)| {
             json!({
@@ -113,16 +115,15 @@ impl Floors {
     }
 }
 
-/// How long a bare server may take for its first event.
+/// Maximum time to wait for the first event from the minimal gRPC server.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Streams that take events, each on a connection of its own, as in the watch rows.
+/// Number of event streams, each on its own connection, as in the watch benchmarks.
 const STREAMS: usize = 10;
 
-/// Runs of which the best counts: a floor is what the machine allows, and neighbours on its core only take from it.
+/// Number of runs per measurement. The best one is used, because other work on the core can only make a run slower.
 const RUNS: u32 = 3;
 
-/// Measures all floors for each number of clients, and if asked for that of events; each as the best of several runs of
-/// `duration` in all.
+/// Measures the HTTP/2, gRPC and group commit floors for each client count, and the event floor if `events` is set. Each result is the best of several runs that together take `duration`.
 pub fn measure(
     clients: &[usize],
     events: bool,
@@ -154,7 +155,7 @@ fn best(run: impl Fn() -> io::Result<Floor>) -> io::Result<Floor> {
     Ok(best)
 }
 
-/// Serves a bare server (`http2`, `grpc`) on a free port until it is ended; the address is the first line of output.
+/// Runs a minimal `http2` or `grpc` server on a free port until the process is terminated. Prints the address as the first line on stdout.
 pub fn serve(kind: &str) -> io::Result<()> {
     let runtime = runner::runtime()?;
     let serve = async {
@@ -163,13 +164,13 @@ pub fn serve(kind: &str) -> io::Result<()> {
         match kind {
             "http2" => http2::serve(listener).await,
             "grpc" => grpc::serve(listener).await,
-            other => Err(io::Error::other(format!("no bare server {other:?}: http2, grpc"))),
+            other => Err(io::Error::other(format!("unknown server kind {other:?}; expected http2 or grpc"))),
         }
     };
     runtime.block_on(tokio::task::LocalSet::new().run_until(serve))
 }
 
-/// A bare server's process.
+/// A `floor-server` child process, which is terminated on drop.
 struct Bare(Child);
 
 impl Bare {
@@ -178,7 +179,7 @@ impl Bare {
         command.args(["floor-server", kind]).stdin(Stdio::null()).stdout(Stdio::piped());
         let mut bare = Bare(affinity::started_on(core, || command.spawn())?);
         let mut address = String::new();
-        let output = bare.0.stdout.take().ok_or_else(|| io::Error::other("no output"))?;
+        let output = bare.0.stdout.take().ok_or_else(|| io::Error::other("stdout of the floor-server process is not piped"))?;
         BufReader::new(output).read_line(&mut address)?;
         Ok((bare, Target::new(address.trim())))
     }
@@ -199,7 +200,7 @@ fn bare_server(kind: &str, clients: usize, core: Option<usize>, duration: Durati
     if outcome.failed() > 0 {
         return Err(io::Error::other(format!("{:?}", outcome.lanes[0].errors())));
     }
-    let servers = outcome.servers.ok_or_else(|| io::Error::other("the bare server ended"))?;
+    let servers = outcome.servers.ok_or_else(|| io::Error::other("the floor-server process exited during the run"))?;
     let distribution = outcome.lanes[0].distribution();
     Ok(Floor {
         p50: distribution.percentile(50.0) * 1e3,
@@ -214,7 +215,7 @@ fn floor(done: u64, elapsed: Duration, [before, after]: &[Usage; 2], own: Durati
     Floor { rate, cpu, load_cpu: per_one(own), ..Floor::default() }
 }
 
-/// Events that bare streams take; they have no times.
+/// Measures the event throughput of the minimal gRPC server. Latency is not measured.
 fn bare_events(core: Option<usize>, duration: Duration) -> io::Result<Floor> {
     let (bare, target) = Bare::start("grpc", core)?;
     let count = async {
@@ -226,7 +227,7 @@ fn bare_events(core: Option<usize>, duration: Duration) -> io::Result<Floor> {
             call.sender.finish()?;
             let taken = taken.clone();
             streams.spawn_local(async move {
-                // Until the run is over.
+                // This loop runs until the task is aborted at the end of the run.
                 while let Ok(Some(answer)) = call.receiver.next().await {
                     skim::watch(&answer, |_, _| taken.set(taken.get() + 1));
                 }
@@ -236,7 +237,7 @@ fn bare_events(core: Option<usize>, duration: Duration) -> io::Result<Floor> {
         let (begun, start, own) = (taken.get(), Instant::now(), procs::own_cpu());
         let before = Usage::of(bare.0.id());
         tokio::time::sleep(duration).await;
-        // On a busy machine the server may not have run in so short a time.
+        // Wait for at least one event, because on a busy machine the server may not have been scheduled during a short run.
         while taken.get() == begun && start.elapsed() < PATIENCE {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -246,12 +247,12 @@ fn bare_events(core: Option<usize>, duration: Duration) -> io::Result<Floor> {
     let outcome = runner::runtime()?.block_on(LocalSet::new().run_until(count));
     let (done, elapsed, before, own) = outcome.map_err(runner::refused)?;
     match done {
-        0 => Err(io::Error::other("the bare server sent no events")),
+        0 => Err(io::Error::other("the floor-server process sent no events")),
         _ => Ok(floor(done, elapsed, &[before?, Usage::of(bare.0.id())?], own)),
     }
 }
 
-/// The put that bare servers get; their revision stands still.
+/// The put workload for the minimal servers. It does not expect the revision to increase, because they return a fixed one.
 struct BarePut {
     framed: Bytes,
 }
@@ -264,13 +265,13 @@ impl BarePut {
     }
 }
 
-/// What bare servers answer.
+/// Returns the fixed Put response that the minimal servers send.
 fn answer() -> pb::PutResponse {
     let header = pb::ResponseHeader { cluster_id: u64::MAX, member_id: u64::MAX, revision: 1 << 20, raft_term: 2 };
     pb::PutResponse { header: Some(header), prev_kv: None }
 }
 
-/// What bare servers send to whoever watches.
+/// Returns the fixed watch response that the minimal gRPC server streams.
 fn event() -> pb::WatchResponse {
     let pair = KeyValue {
         key: Bytes::from_static(&[b'k'; KEY]),

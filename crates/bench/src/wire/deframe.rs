@@ -1,4 +1,4 @@
-//! gRPC's messages in the body of an answer.
+//! Splits a response body into gRPC messages.
 //!
 //! ```text
 //! | compressed: u8 | length: u32, big-endian | length bytes of protobuf fields | the next message …
@@ -8,46 +8,46 @@ use super::Failure;
 use crate::skim;
 use bytes::{Buf, Bytes, BytesMut};
 
-/// Bytes before each gRPC message: a flag and the length.
+/// Size in bytes of the gRPC message prefix: the compression flag and the length.
 pub(super) const PREFIX: usize = 5;
-/// Bytes of room that a length gets on its word alone. Past it the room grows with what really comes.
+/// Maximum number of bytes reserved based on a declared length. Beyond this, the buffer grows only as data arrives.
 const RESERVED_MAX: usize = 4 << 20;
 
-/// Some whole fields of a message.
+/// A run of complete protobuf fields from one message.
 #[derive(Debug)]
 pub struct Part {
     pub fields: Bytes,
-    /// The message ends with them.
+    /// Whether these are the last fields of the message.
     pub is_last: bool,
 }
 
-/// Takes the messages out of the DATA frames, which cut them anywhere.
+/// Reassembles gRPC messages from HTTP/2 DATA frames, which may split them at any byte.
 #[derive(Debug, Default)]
 pub struct Deframer {
-    /// The chunk that is being read; most messages lie in one and are not copied.
+    /// The unread part of the current DATA frame. Most messages fit in one frame and are not copied.
     chunk: Bytes,
-    /// A message, or a field of one that is taken in parts, which came in several chunks, so far.
+    /// The bytes received so far of a message or field that spans several frames.
     partial: BytesMut,
-    /// Bytes of the message that has begun which have not been taken.
+    /// Bytes of the current message that have not been returned yet.
     left: usize,
 }
 
 impl Deframer {
-    /// The next DATA frame, when nothing more can be taken of the last.
+    /// Supplies the next DATA frame. The previous one must have been fully consumed.
     pub fn feed(&mut self, chunk: Bytes) {
-        assert!(self.chunk.is_empty(), "a chunk was not read to its end");
+        assert!(self.chunk.is_empty(), "the previous chunk was not fully consumed");
         self.chunk = chunk;
     }
 
-    /// Whether an answer that ends here was cut.
+    /// Returns whether a message is incomplete, so that a response ending here would be truncated.
     pub fn is_in_a_message(&self) -> bool {
         self.left > 0 || !self.partial.is_empty()
     }
 
-    /// A whole message out of what has come; `None`: it needs the next chunk.
+    /// Returns the next complete message, or `None` if more data is needed.
     ///
     /// # Errors
-    /// The message is compressed, which the tool never asks for.
+    /// Fails if the message is compressed. This tool never requests compression.
     pub fn message(&mut self) -> Result<Option<Bytes>, Failure> {
         if !self.enter()? {
             return Ok(None);
@@ -63,10 +63,10 @@ impl Deframer {
         Ok(Some(self.partial.split().freeze()))
     }
 
-    /// The same of some whole fields.
+    /// Returns the next run of complete protobuf fields, or `None` if more data is needed.
     ///
     /// # Errors
-    /// As of [`Deframer::message`].
+    /// Fails if the message is compressed, like [`Deframer::message`].
     pub fn part(&mut self) -> Result<Option<Part>, Failure> {
         if !self.enter()? {
             return Ok(None);
@@ -77,7 +77,7 @@ impl Deframer {
         }))
     }
 
-    /// Whether a message has begun: then `left` is of it.
+    /// Reads the next message's prefix unless a message is in progress. Returns `false` if more data is needed.
     fn enter(&mut self) -> Result<bool, Failure> {
         if self.left == 0 {
             let Some(len) = self.prefix()? else { return Ok(false) };
@@ -86,7 +86,7 @@ impl Deframer {
         Ok(true)
     }
 
-    /// Takes the bytes before a message; its length.
+    /// Consumes the gRPC message prefix and returns the message length.
     fn prefix(&mut self) -> Result<Option<usize>, Failure> {
         if self.partial.is_empty()
             && let Some(len) = message_len(&self.chunk)?
@@ -98,7 +98,7 @@ impl Deframer {
         Ok(message_len(&self.partial)?.inspect(|_| self.partial.clear()))
     }
 
-    /// The message's fields that lie wholly in the chunk, unless one has begun before it.
+    /// Takes the current message's complete fields from the chunk. Returns `None` if there are none or a partial field is pending.
     fn whole_fields(&mut self) -> Option<Bytes> {
         if !self.partial.is_empty() {
             return None;
@@ -107,7 +107,7 @@ impl Deframer {
         (len > 0 || self.left == 0).then(|| self.chunk.split_to(len))
     }
 
-    /// A field that goes on in a later chunk, when all of it is there. One that is malformed lasts as long as its message.
+    /// Buffers a field that spans chunks and returns it once complete. A malformed field extends to the end of its message.
     fn cut_field(&mut self) -> Option<Bytes> {
         loop {
             let wanted = skim::field_len(&self.partial).unwrap_or(self.partial.len() + 1).min(self.left);
@@ -121,7 +121,7 @@ impl Deframer {
         }
     }
 
-    /// Moves bytes from the chunk until `partial` has `wanted`.
+    /// Moves bytes from the current chunk into `partial` until it has `wanted` bytes or the chunk is empty.
     fn gather(&mut self, wanted: usize) {
         let missing = wanted.saturating_sub(self.partial.len()).min(self.chunk.len());
         self.partial.reserve(wanted.min(RESERVED_MAX).saturating_sub(self.partial.len()));
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
     use prost::Message as _;
 
-    /// The messages that the parts of these chunks make; every part must be whole fields.
+    /// Reassembles messages from `chunks` with `Deframer::part`, asserting that each part consists of complete fields.
     fn from_parts<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> (Vec<Vec<u8>>, bool) {
         let (mut deframer, mut messages, mut message) = (Deframer::default(), Vec::new(), Vec::new());
         for chunk in chunks {

@@ -1,7 +1,6 @@
-//! gRPC for load: HTTP/2 by the crate `h2`, messages framed by hand, one thread.
+//! A low-overhead, single-threaded gRPC client that frames messages directly on top of `h2`.
 //!
-//! A [`Line`] and all its calls stay on the thread that opened it; workers have them through [`crate::conn::Conn`]. Windows are so large that a server is never slowed
-//! down by them. An answer counts only when its `grpc-status` is 0 and it carried what the call promises.
+//! A [`Channel`] and its calls stay on the thread that opened it. Workers use channels through [`crate::conn::Conn`]. The flow-control windows are large enough never to throttle the server. A call succeeds only if its `grpc-status` is 0 and the response has the expected messages.
 
 mod deframe;
 
@@ -24,38 +23,38 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
-/// Bytes a server may send ahead of our reading: per stream, the most that grpc-go's clients allow, and per connection.
+/// HTTP/2 receive window per stream, in bytes. This is the largest that grpc-go clients use.
 const STREAM_WINDOW: u32 = 16 << 20;
 const CONNECTION_WINDOW: u32 = 1 << 30;
-/// Largest frame taken.
+/// Maximum accepted HTTP/2 frame size, in bytes.
 const FRAME_MAX: u32 = 1 << 20;
-/// Bytes that a connection reads before its calls have their turn: far less than a processor's second cache.
+/// Bytes that a connection reads before it yields to its calls. This is well below the size of an L2 cache.
 const TURN: usize = 128 << 10;
-/// Streams opened before the server has said how many it takes.
+/// Maximum number of streams to open before the server has announced its limit.
 const STREAMS_AT_FIRST: usize = 1 << 20;
-/// How long connecting may take where `--dial-timeout` says nothing.
+/// Connection timeout used if `--dial-timeout` is not set.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why a request failed.
+/// The reason why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// The server refused it.
+    /// The server returned a gRPC error status.
     Status { code: u32, message: String },
-    /// The connection or the stream broke.
+    /// The connection or the HTTP/2 stream failed.
     Transport(String),
-    /// No endpoint could be reached for a long time.
+    /// No endpoint became reachable within the reconnect timeout.
     Lost(String),
-    /// The answer is not what was asked for.
+    /// The response is malformed or failed validation.
     Wrong(String),
 }
 
 impl Failure {
-    /// Whether nobody is there any more.
+    /// Returns whether the client has given up on reaching any endpoint.
     pub fn is_lost(&self) -> bool {
         matches!(self, Failure::Lost(_))
     }
 
-    /// Whether a watch that ended so is taken up again, as clientv3 does it.
+    /// Returns whether a watch that fails with this error should be resumed, following clientv3.
     pub fn is_outage(&self) -> bool {
         const INTERNAL: u32 = 13;
         const UNAVAILABLE: u32 = 14;
@@ -63,7 +62,7 @@ impl Failure {
         lost || matches!(self, Failure::Status { code: INTERNAL | UNAVAILABLE, .. })
     }
 
-    /// Whether the server refused it with just this text.
+    /// Returns whether this is a gRPC error whose message equals `text`.
     pub fn says(&self, text: &str) -> bool {
         matches!(self, Failure::Status { message, .. } if message == text)
     }
@@ -72,12 +71,12 @@ impl Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // clientv3 shows etcd's own errors by their text alone.
+            // Like clientv3, print only the message for etcd's own errors.
             Failure::Status { message, .. } if message.starts_with("etcdserver: ") => f.write_str(message),
             Failure::Status { code, message } => write!(f, "rpc error: code = {} desc = {message}", code_name(*code)),
             Failure::Transport(text) => write!(f, "rpc error: code = Unavailable desc = {text}"),
             Failure::Lost(text) => f.write_str(text),
-            Failure::Wrong(text) => write!(f, "wrong answer: {text}"),
+            Failure::Wrong(text) => write!(f, "invalid response: {text}"),
         }
     }
 }
@@ -111,7 +110,7 @@ fn code_name(code: u32) -> &'static str {
     NAMES.get(code as usize).copied().unwrap_or("Code(?)")
 }
 
-/// The calls the workloads make.
+/// The gRPC methods that the workloads call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rpc {
     Put,
@@ -177,24 +176,24 @@ impl Rpc {
     }
 }
 
-/// Where to connect and as whom.
+/// Connection settings: endpoints, credentials and TLS.
 #[derive(Clone, Debug)]
 pub struct Target {
     /// `host:port` of each endpoint.
     pub addresses: Vec<String>,
-    /// Who asks for a new token when the old one has run out.
+    /// The credentials used to get a new auth token when the old one expires.
     pub login: Option<Login>,
-    /// The user's token.
+    /// The auth token to send with each request.
     pub token: Option<String>,
-    /// How long connecting to an endpoint may take.
+    /// Timeout for connecting to an endpoint.
     pub dial_timeout: Duration,
-    /// What the connections are secured with.
+    /// The TLS configuration, or `None` for plaintext.
     pub secure: Option<Arc<tls::Client>>,
-    /// How often the members are asked for their endpoints; zero: never.
+    /// Interval for refreshing the endpoints from the member list. Zero disables it.
     pub sync_interval: Duration,
 }
 
-/// A user.
+/// A user name and password.
 #[derive(Clone, Debug)]
 pub struct Login {
     pub name: String,
@@ -202,7 +201,7 @@ pub struct Login {
 }
 
 impl Target {
-    /// One endpoint, without a user.
+    /// Creates a target with one endpoint and no credentials.
     pub fn new(endpoint: &str) -> Target {
         Target {
             addresses: vec![address(endpoint)],
@@ -214,7 +213,7 @@ impl Target {
         }
     }
 
-    /// A target for each endpoint alone, which stays with it.
+    /// Returns a separate target for each endpoint, with endpoint auto-sync disabled.
     pub fn each(&self) -> impl Iterator<Item = Target> {
         let alone = |address: &String| Target {
             addresses: vec![address.clone()],
@@ -225,24 +224,24 @@ impl Target {
     }
 }
 
-/// The `host:port` of a URL, or of what is one already.
+/// Returns the `host:port` part of an endpoint, which may or may not have a URL scheme.
 pub fn address(endpoint: &str) -> String {
     let bare = endpoint.trim().trim_start_matches("http://").trim_start_matches("https://");
     bare.trim_end_matches('/').to_owned()
 }
 
-/// An HTTP/2 connection to one endpoint; clones share it.
+/// An HTTP/2 connection to one endpoint. Clones share the connection.
 #[derive(Clone)]
 pub struct Line {
-    /// Made by the dialing: two lines with the very same one are clones.
+    /// The endpoint's address. It is allocated once per dial, so pointer equality identifies clones of one connection.
     address: Rc<str>,
     send: SendRequest<Bytes>,
-    /// A request for each [`Rpc`], in its order, made once.
+    /// Prebuilt request headers, indexed by [`Rpc`].
     requests: Rc<[Request<()>]>,
 }
 
 impl Line {
-    /// Connects; the connection is driven by a task of the current `LocalSet`.
+    /// Connects to `address` and spawns the connection task on the current `LocalSet`.
     pub async fn dial(target: &Target, address: &str, token: Option<&str>) -> Result<Line, Failure> {
         let broken = |error: &dyn fmt::Display| Failure::Transport(format!("dialing {address}: {error}"));
         let connect = async {
@@ -259,28 +258,28 @@ impl Line {
         Ok(Line { address: address.into(), send, requests: requests(address, token)? })
     }
 
-    /// Where it goes.
+    /// Returns the endpoint's `host:port`.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Whether both are the same connection.
+    /// Returns whether `self` and `other` share the same connection.
     pub fn is(&self, other: &Line) -> bool {
         Rc::ptr_eq(&self.address, &other.address)
     }
 
-    /// Sends another token from now on.
+    /// Sets the auth token sent with later requests.
     pub fn carry(&mut self, token: Option<&str>) -> Result<(), Failure> {
         self.requests = requests(&self.address, token)?;
         Ok(())
     }
 
-    /// Waits until one more call fits. An error: there is no room for any, ever.
+    /// Waits until the connection can open another stream. An error means that the connection is permanently unusable.
     pub async fn ready(&mut self) -> Result<(), Failure> {
         Ok(poll_fn(|cx| self.send.poll_ready(cx)).await?)
     }
 
-    /// Opens a call.
+    /// Starts a call by sending its request headers.
     pub fn start(&mut self, rpc: Rpc) -> Result<(ResponseFuture, SendStream<Bytes>), Failure> {
         Ok(self.send.send_request(self.requests[rpc as usize].clone(), false)?)
     }
@@ -290,24 +289,23 @@ async fn drive<S>(stream: S) -> Result<SendRequest<Bytes>, Failure>
 where
     S: AsyncRead + AsyncWrite + Unpin + 'static,
 {
-    // As grpc-go's clients: calls that begin together leave together.
+    // Like grpc-go clients, coalesce the writes of calls that start together.
     let (stream, cork) = tls::cork(InTurns { stream, read: 0 });
     let (send, mut connection) = builder().handshake(stream).await?;
-    let mut pings = connection.ping_pong().expect("it is asked for once");
+    let mut pings = connection.ping_pong().expect("ping_pong is called only once per connection");
     tokio::task::spawn_local(async move {
-        // Every call on it learns why it ended.
+        // Ignore the result, because every call on the connection receives the error.
         let _ = cork.around(async { connection.await.map_err(io::Error::other) }).await;
     });
-    // The kernel takes connections for a server that only boots; calls there would wait until it is done.
+    // Wait for a PING response, because the kernel accepts connections while the server is still starting, and calls would block until it is ready.
     pings.ping(h2::Ping::opaque()).await?;
     Ok(send)
 }
 
-/// A stream whose reader pauses after [`TURN`] bytes. h2 reads all there is, megabytes where a server sends fast: into memory that
-/// is in no cache, and out of it again before a call looks.
+/// A stream that yields after reading [`READ_BUDGET`] bytes. Otherwise, h2 reads megabytes at once from a fast server, and the data is evicted from the CPU cache before a call processes it.
 struct InTurns<S> {
     stream: S,
-    /// Bytes since the last pause.
+    /// Bytes read since the last yield.
     read: usize,
 }
 
@@ -363,7 +361,7 @@ fn builder() -> h2::client::Builder {
 }
 
 fn requests(address: &str, token: Option<&str>) -> Result<Rc<[Request<()>]>, Failure> {
-    // A login with a token that has run out would be refused for it.
+    // Send no token with Authenticate, because an expired one would make the login fail.
     let token = |rpc: &Rpc| token.filter(|_| *rpc != Rpc::Authenticate);
     Rpc::ALL.iter().map(|rpc| request(address, rpc.path(), token(rpc))).collect()
 }
@@ -383,7 +381,7 @@ fn request(address: &str, path: &'static str, token: Option<&str>) -> Result<Req
     request.body(()).map_err(|error| bad(&error))
 }
 
-/// A message with its five bytes in front.
+/// Encodes `message` with the five-byte gRPC message prefix.
 pub fn frame<M: Message>(message: &M) -> Bytes {
     let len = message.encoded_len();
     let mut framed = BytesMut::with_capacity(PREFIX + len);
@@ -393,7 +391,7 @@ pub fn frame<M: Message>(message: &M) -> Bytes {
     framed.freeze()
 }
 
-/// A call with many messages each way.
+/// A bidirectional streaming call.
 #[derive(Debug)]
 pub struct Duplex {
     pub sender: Sender,
@@ -401,31 +399,31 @@ pub struct Duplex {
 }
 
 impl Duplex {
-    /// The call that a line has opened.
+    /// Wraps a call opened by `Channel::start`.
     pub fn of((response, send): (ResponseFuture, SendStream<Bytes>)) -> Duplex {
         Duplex { sender: Sender { send }, receiver: Receiver::Waiting(Box::new(response)) }
     }
 }
 
-/// The half that sends; dropping it without [`Sender::finish`] cancels the call.
+/// The sending half of a streaming call. Dropping it without calling [`Sender::finish`] cancels the call.
 #[derive(Debug)]
 pub struct Sender {
     send: SendStream<Bytes>,
 }
 
 impl Sender {
-    /// Sends a framed message.
+    /// Sends a message that already has its gRPC prefix.
     pub fn send(&mut self, framed: Bytes) -> Result<(), Failure> {
         Ok(self.send.send_data(framed, false)?)
     }
 
-    /// Says that no more messages come.
+    /// Half-closes the stream, signaling that no more requests follow.
     pub fn finish(&mut self) -> Result<(), Failure> {
         Ok(self.send.send_data(Bytes::new(), true)?)
     }
 }
 
-/// The half that receives. A server may answer headers only with its first message.
+/// The receiving half of a streaming call. It waits for the response headers lazily, because a server may delay them until its first message.
 #[derive(Debug)]
 pub enum Receiver {
     Waiting(Box<ResponseFuture>),
@@ -433,24 +431,24 @@ pub enum Receiver {
 }
 
 impl Receiver {
-    /// The next message; `None` where the call ended well.
+    /// Returns the next message, or `None` if the call ended with an OK status.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
         self.messages().await?.next().await
     }
 
-    /// The messages, when the answer's headers have come.
+    /// Waits for the response headers and returns the message stream.
     pub async fn messages(&mut self) -> Result<&mut Messages, Failure> {
         if let Receiver::Waiting(response) = self {
             *self = Receiver::Open(Messages::of(open(response).await?));
         }
         match self {
             Receiver::Open(messages) => Ok(messages),
-            Receiver::Waiting(_) => unreachable!("it was just opened"),
+            Receiver::Waiting(_) => unreachable!("the receiver was set to Open above"),
         }
     }
 }
 
-/// The one message of an answer.
+/// Reads a unary response, which must consist of exactly one message.
 pub async fn single(response: ResponseFuture) -> Result<Bytes, Failure> {
     let mut messages = Messages::of(open(response).await?);
     let first = messages.next().await?;
@@ -462,7 +460,7 @@ pub async fn single(response: ResponseFuture) -> Result<Bytes, Failure> {
     }
 }
 
-/// The same of a long one, which is not kept: `each` gets its fields as they come, some whole ones at a time.
+/// Reads a large unary response without buffering it. Calls `on_fields` with runs of complete protobuf fields as they arrive.
 pub async fn single_in_parts(
     response: ResponseFuture,
     mut each: impl FnMut(&[u8]) -> Result<(), Failure>,
@@ -475,7 +473,7 @@ pub async fn single_in_parts(
     }
     match whole {
         1 => Ok(()),
-        _ => Err(Failure::Wrong("not one whole message".to_owned())),
+        _ => Err(Failure::Wrong("expected exactly one complete message".to_owned())),
     }
 }
 
@@ -487,13 +485,13 @@ async fn open(
         return Err(Failure::Transport(format!("HTTP status {}", response.status())));
     }
     if response.headers().contains_key("grpc-status") {
-        // Headers and trailers in one: nothing else comes.
+        // This is a Trailers-Only response, so no body follows.
         status(response.headers())?;
     }
     Ok(response.into_body())
 }
 
-/// The messages of an answer.
+/// The stream of gRPC messages in a response body.
 #[derive(Debug)]
 pub struct Messages {
     body: RecvStream,
@@ -505,12 +503,12 @@ impl Messages {
         Messages { body, deframer: Deframer::default() }
     }
 
-    /// The next message; `None` where the call ended with status 0.
+    /// Returns the next message, or `None` if the call ended with an OK status.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Failure> {
         self.next_by(Deframer::message).await
     }
 
-    /// The same in parts, as they come: a long message is neither kept nor copied.
+    /// Returns the next run of complete protobuf fields as soon as it arrives, so that a large message is neither buffered nor copied.
     pub async fn next_part(&mut self) -> Result<Option<Part>, Failure> {
         self.next_by(Deframer::part).await
     }
@@ -533,7 +531,7 @@ impl Messages {
 
     async fn end(&mut self) -> Result<(), Failure> {
         if self.deframer.is_in_a_message() {
-            return Err(Failure::Wrong("a message was cut".to_owned()));
+            return Err(Failure::Wrong("truncated message".to_owned()));
         }
         match self.body.trailers().await? {
             Some(trailers) => status(&trailers),

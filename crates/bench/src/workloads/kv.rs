@@ -1,7 +1,6 @@
-//! Puts, ranges and transactions.
+//! Put, range and transaction workloads.
 //!
-//! Checks: status 0; a put's revision is above that of the worker's last one; a read's is not below, unless it is a
-//! serializable one and may come from another member; counts are right where they are known.
+//! Every response must have an OK status, and the expected number of results where that is known. A put must return a higher revision than the worker's previous response. A read must not return a lower one, unless it is serializable and may have been served by another member.
 
 use crate::conn::Conn;
 use crate::keys::{KeyEncoder, Random};
@@ -11,22 +10,22 @@ use crate::wire::{Failure, Rpc, frame};
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 
-/// Keys a page has (`range --paginate`).
+/// Number of keys per page for `range --paginate`.
 const PAGE: i64 = 10_000;
 
-/// Which keys a workload uses.
+/// The set of keys that a workload uses, and how they are chosen.
 #[derive(Clone, Copy, Debug)]
 pub struct KeySpace {
     pub key_size: usize,
     pub size: u64,
-    /// Request i uses key i mod size instead of a random one.
+    /// Whether request `i` uses key `i % size` instead of a random key.
     pub sequential: bool,
-    /// Builds keys as etcd's tool does, old bytes in the buffer included ([`KeyEncoder::reusing`]).
+    /// Whether to encode keys exactly like etcd's `benchmark` tool, including stale buffer bytes (see [`KeyEncoder::reusing`]).
     pub as_etcd: bool,
 }
 
 impl KeySpace {
-    /// Makes this key space's keys.
+    /// Returns an encoder for the keys of this key space.
     pub fn encoder(&self) -> KeyEncoder {
         if self.as_etcd { KeyEncoder::reusing(self.key_size) } else { KeyEncoder::fresh(self.key_size) }
     }
@@ -37,7 +36,7 @@ impl KeySpace {
     }
 }
 
-/// What a worker on keys keeps.
+/// Per-worker state of the key-value workloads.
 #[derive(Debug)]
 pub struct KeyWorker {
     random: Random,
@@ -46,7 +45,7 @@ pub struct KeyWorker {
 }
 
 impl KeyWorker {
-    /// A worker with random numbers of its own.
+    /// Creates a worker with its own randomly seeded generator.
     pub fn new(space: &KeySpace) -> KeyWorker {
         KeyWorker { random: Random::own(), encoder: space.encoder(), revision: 0 }
     }
@@ -67,7 +66,7 @@ impl KeyWorker {
     fn wrote_at(&mut self, revision: Option<i64>) -> Result<(), Failure> {
         let revision = revision.ok_or_else(malformed)?;
         if revision <= self.revision {
-            return Err(Failure::Wrong("a write's revision is not above the last one's".to_owned()));
+            return Err(Failure::Wrong("revision did not increase after a write".to_owned()));
         }
         self.revision = revision;
         Ok(())
@@ -75,19 +74,19 @@ impl KeyWorker {
 
     fn read_at(&mut self, revision: i64, may_lag: bool) -> Result<(), Failure> {
         if revision == 0 || (revision < self.revision && !may_lag) {
-            return Err(Failure::Wrong("a read's revision went back".to_owned()));
+            return Err(Failure::Wrong("read returned an older revision than an earlier response".to_owned()));
         }
         self.revision = self.revision.max(revision);
         Ok(())
     }
 }
 
-/// An answer that cannot be read.
+/// Returns the error for a response that cannot be decoded.
 pub fn malformed() -> Failure {
-    Failure::Wrong("malformed answer".to_owned())
+    Failure::Wrong("malformed message".to_owned())
 }
 
-/// `put`.
+/// The workload of the `put` command.
 #[derive(Clone, Debug)]
 pub struct Put {
     pub space: KeySpace,
@@ -115,39 +114,39 @@ impl Put {
     }
 }
 
-/// How a range is asked for.
+/// How a key range is fetched.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RangeMode {
     #[default]
     Unary,
-    /// `RangeStream`.
+    /// A single `RangeStream` call.
     Stream,
-    /// Pages of 10,000 keys at one revision.
+    /// Unary calls that fetch pages of 10,000 keys, all at the same revision.
     Pages,
 }
 
-/// `range`.
+/// The workload of the `range` command.
 #[derive(Clone, Debug)]
 pub struct Range {
-    /// The whole request; a key is put in where `space` says so.
+    /// The request to send. Its key is replaced for each call if `space` is set.
     pub request: pb::RangeRequest,
     pub mode: RangeMode,
-    /// Asks for single keys of a space instead of the request's.
+    /// If set, each request reads a single key from this key space.
     pub space: Option<KeySpace>,
-    /// Pairs that each answer must have.
+    /// Number of key-value pairs that each response must contain.
     pub expected: Option<u64>,
-    /// The request, encoded once where it never changes.
+    /// The pre-encoded request, used if it is the same for every call.
     pub framed: Bytes,
 }
 
 impl Range {
-    /// The same request each time.
+    /// Creates a workload that repeats the same Range request.
     pub fn fixed(request: pb::RangeRequest, mode: RangeMode, expected: Option<u64>) -> Range {
         let framed = frame(&request);
         Range { request, mode, space: None, expected, framed }
     }
 
-    /// Single keys, all of which exist.
+    /// Creates a workload that reads single keys from `space`, all of which must exist.
     pub fn of_space(space: KeySpace, serializable: bool) -> Range {
         let request = pb::RangeRequest { serializable, ..pb::RangeRequest::default() };
         Range { request, mode: RangeMode::Unary, space: Some(space), expected: Some(1), framed: Bytes::new() }
@@ -222,7 +221,7 @@ impl Range {
             RangeMode::Pages => self.pages(worker, conn).await?,
         };
         match self.expected {
-            Some(expected) if expected != kvs => Err(Failure::Wrong(format!("{kvs} pairs instead of {expected}"))),
+            Some(expected) if expected != kvs => Err(Failure::Wrong(format!("got {kvs} keys, expected {expected}"))),
             _ => Ok(()),
         }
     }
@@ -240,7 +239,7 @@ impl Workload for Range {
     }
 }
 
-/// `txn-put`: transactions of several puts.
+/// The workload of the `txn-put` command: transactions with several puts.
 #[derive(Clone, Debug)]
 pub struct TxnPut {
     pub space: KeySpace,
@@ -259,7 +258,7 @@ impl TxnPut {
         let answer = conn.unary(Rpc::Txn, frame(&request)).await?;
         let seen = skim::txn(&answer).ok_or_else(malformed)?;
         if !seen.succeeded || seen.answers != self.ops {
-            return Err(Failure::Wrong(format!("{} answers instead of {}", seen.answers, self.ops)));
+            return Err(Failure::Wrong(format!("got {} operation responses, expected {}", seen.answers, self.ops)));
         }
         worker.wrote_at(Some(seen.revision))
     }
@@ -277,38 +276,38 @@ impl Workload for TxnPut {
     }
 }
 
-/// A put inside a transaction.
+/// Builds a put operation for a transaction.
 pub fn put_op(key: Bytes, value: Bytes) -> pb::RequestOp {
     let put = pb::PutRequest { key, value, ..pb::PutRequest::default() };
     pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) }
 }
 
-/// A range inside a transaction.
+/// Builds a range operation for a transaction.
 pub fn range_op(range: pb::RangeRequest) -> pb::RequestOp {
     pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range)) }
 }
 
-/// `txn-mixed`: one-operation transactions, reads and puts.
+/// The workload of the `txn-mixed` command: transactions that each contain one read or one put.
 #[derive(Clone, Debug)]
 pub struct TxnMixed {
     pub space: KeySpace,
     pub value: Bytes,
     pub read: MixedRead,
-    /// Reads for each write.
+    /// Number of reads per write.
     pub ratio: f64,
 }
 
-/// What the reads of [`TxnMixed`] ask for.
+/// The key range that the reads of [`TxnMixed`] request.
 #[derive(Clone, Debug)]
 pub enum MixedRead {
-    /// The same range each time, a whole framed transaction; an answer has as many pairs as its limit, or all.
+    /// A fixed range, as a pre-encoded transaction. Each response must contain either `limit` keys or all keys in the range.
     Same { framed: Bytes, limit: u64, serializable: bool },
-    /// Neighbours in a key space, all of which exist.
+    /// A random run of adjacent keys, all of which must exist.
     Window(Window),
 }
 
 impl MixedRead {
-    /// The same range each time.
+    /// Creates a read that requests the same range every time.
     pub fn same(range: pb::RangeRequest) -> MixedRead {
         let limit = u64::try_from(range.limit).unwrap_or_default();
         MixedRead::Same { limit, serializable: range.serializable, framed: read_txn(range) }
@@ -319,21 +318,21 @@ fn read_txn(range: pb::RangeRequest) -> Bytes {
     frame(&pb::TxnRequest { success: vec![range_op(range)], ..pb::TxnRequest::default() })
 }
 
-/// All keys of a space as the server orders them, to ask for some that stand side by side.
+/// All keys of a key space in sorted order, used to build ranges of adjacent keys.
 ///
-/// Keys are varints, low bits first: key i + 1 is no neighbour of key i.
+/// Sorting is needed because keys are little-endian varints, so consecutive key numbers are not adjacent.
 #[derive(Clone, Debug)]
 pub struct Window {
-    /// The keys one behind the other, each of the key size.
+    /// The sorted keys, concatenated. Each is `key_size` bytes long.
     sorted: Bytes,
     key_size: usize,
     keys: usize,
-    /// Keys asked for at once.
+    /// Number of keys per range.
     width: usize,
 }
 
 impl Window {
-    /// `width` neighbours of `space`, or all where it has fewer.
+    /// Creates a window of `width` adjacent keys of `space`, or of all keys if there are fewer.
     pub fn new(space: &KeySpace, width: usize) -> Window {
         let mut encoder = KeyEncoder::fresh(space.key_size);
         let numbers = 0..i64::try_from(space.size).unwrap_or(i64::MAX);
@@ -347,7 +346,7 @@ impl Window {
         }
     }
 
-    /// Where one may begin: below this.
+    /// Returns the number of valid start positions for the window.
     fn places(&self) -> u64 {
         (self.keys - self.width + 1) as u64
     }
@@ -356,17 +355,18 @@ impl Window {
         self.sorted.slice(place * self.key_size..(place + 1) * self.key_size)
     }
 
-    /// The range of the `width` keys from `place` on.
+    /// Returns a request for the `width` keys starting at `index`.
     fn range(&self, place: usize) -> pb::RangeRequest {
         let end = place + self.width;
-        // Behind the last key: everything.
+        // If the window includes the last key, leave the range open-ended.
         let range_end = if end < self.keys { self.key(end) } else { Bytes::from_static(&[0]) };
         pb::RangeRequest { key: self.key(place), range_end, ..pb::RangeRequest::default() }
     }
 }
 
-/// The reports of [`TxnMixed`].
+/// Index of the sample series for the reads of [`TxnMixed`].
 pub const READS: usize = 0;
+/// Index of the sample series for the writes of `TxnMixed`.
 pub const WRITES: usize = 1;
 
 impl TxnMixed {
@@ -384,7 +384,7 @@ impl TxnMixed {
             MixedRead::Window(window) => range.kvs == window.width as u64 && range.kvs == count,
         };
         if !complete {
-            return Err(Failure::Wrong(format!("{} pairs of {count}", range.kvs)));
+            return Err(Failure::Wrong(format!("got {} keys from a range with count {count}", range.kvs)));
         }
         let serializable = matches!(self.read, MixedRead::Same { serializable: true, .. });
         worker.read_at(seen.revision, serializable && !conn.is_steady())

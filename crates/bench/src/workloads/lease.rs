@@ -1,4 +1,4 @@
-//! `lease-keepalive`: each worker has a lease and keeps it alive, a stream a time, as `KeepAliveOnce` does.
+//! The `lease-keepalive` workload. Each worker renews its own lease, opening a new stream each time like clientv3's `KeepAliveOnce`.
 
 use crate::conn::Conn;
 use crate::runner::Workload;
@@ -8,10 +8,10 @@ use crate::workloads::kv::malformed;
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 
-/// Seconds a worker's lease lives.
+/// TTL of each worker's lease, in seconds.
 const TTL: i64 = 100;
 
-/// The workload.
+/// The workload of the `lease-keepalive` command.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KeepAlive;
 
@@ -36,7 +36,7 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// A new one, which lives `ttl` seconds.
+    /// Grants a new lease with a TTL of `ttl` seconds.
     pub async fn grant(ttl: i64, conn: &mut Conn) -> Result<Lease, Failure> {
         let grant = pb::LeaseGrantRequest { ttl, id: 0 };
         let granted: pb::LeaseGrantResponse = conn.call(Rpc::LeaseGrant, &grant).await?;
@@ -44,7 +44,7 @@ impl Lease {
         Ok(Lease { id: granted.id, ttl, framed })
     }
 
-    /// Renews it once.
+    /// Renews the lease once and validates the response.
     pub async fn keep_alive(&self, conn: &mut Conn) -> Result<(), Failure> {
         let mut call = conn.stream(Rpc::LeaseKeepAlive).await?;
         call.sender.send(self.framed.clone())?;
@@ -52,16 +52,16 @@ impl Lease {
         let answer = call.receiver.next().await?.ok_or_else(|| Failure::Wrong("no message".to_owned()))?;
         let (id, ttl) = skim::keep_alive(&answer).ok_or_else(malformed)?;
         if id != self.id || ttl != self.ttl {
-            return Err(Failure::Wrong(format!("lease {id:x} with {ttl} s")));
+            return Err(Failure::Wrong(format!("keepalive returned an unexpected lease ID {id:x} or TTL {ttl} s")));
         }
-        // etcd's client cancels the stream here; a clean end costs the server no more and can be checked.
+        // clientv3 cancels the stream here. Reading to the end costs the server no more and lets this tool check the status.
         match call.receiver.next().await? {
             None => Ok(()),
             Some(_) => Err(Failure::Wrong("more than one message".to_owned())),
         }
     }
 
-    /// Ends it, and the keys that hang on it.
+    /// Revokes the lease, which deletes the keys attached to it.
     pub async fn revoke(self, conn: &mut Conn) -> Result<(), Failure> {
         let revoke = pb::LeaseRevokeRequest { id: self.id };
         conn.call::<_, pb::LeaseRevokeResponse>(Rpc::LeaseRevoke, &revoke).await.map(|_| ())

@@ -1,4 +1,4 @@
-//! The lock around software transactions: none, clientv3's mutex, or the server's.
+//! The optional lock around STM transactions: none, a clientv3-style mutex, or the server's Lock service.
 
 use crate::conn::Conn;
 use crate::wire::{Failure, Rpc};
@@ -17,23 +17,23 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 const NAME: &str = "stmlock";
-/// Seconds a session's lease lives unless it is renewed, and when it is: clientv3's.
+/// TTL of a session's lease, in seconds. The TTL and the renewal interval match clientv3.
 const TTL: i64 = 60;
 const RENEWAL: Duration = Duration::from_secs(20);
 
-/// Which lock.
+/// The locking mechanism selected by `--stm-locker`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Locker {
-    /// None.
+    /// No lock. Transactions rely only on STM conflict detection.
     Stm,
-    /// clientv3's mutex: a key of its own a worker, the oldest one holds.
+    /// clientv3's mutex algorithm: each worker creates a key, and the oldest key holds the lock.
     Client,
     /// The server's Lock service.
     Rpc,
 }
 
 impl Locker {
-    /// `stm`, `lock-client`, `lock-rpc`.
+    /// Parses `stm`, `lock-client` or `lock-rpc`.
     pub fn parse(text: &str) -> Option<Locker> {
         Some(match text {
             "stm" => Locker::Stm,
@@ -44,27 +44,27 @@ impl Locker {
     }
 }
 
-/// A worker's lock.
+/// A worker's handle to the shared lock.
 #[derive(Debug)]
 pub struct Lock {
     locker: Locker,
     session: Option<Session>,
-    /// The key while it is held.
+    /// The worker's lock key while it holds the lock.
     key: Bytes,
 }
 
 impl Lock {
-    /// A lock with a session of its own.
+    /// Creates a lock handle with its own lease-backed session, if the lock type needs one.
     pub async fn new(locker: Locker, conn: &mut Conn) -> Result<Lock, Failure> {
         let session = if locker == Locker::Stm { None } else { Some(Session::open(conn).await?) };
         Ok(Lock { locker, session, key: Bytes::new() })
     }
 
-    /// Ends the session.
+    /// Closes the session and revokes its lease.
     pub async fn close(self, conn: &mut Conn) {
         if let Some(Session { lease, renewals }) = self.session {
             drop(renewals);
-            // Where that fails, the lease ends by itself.
+            // Ignore errors, because the lease expires anyway.
             let _ = lease.revoke(conn).await;
         }
     }
@@ -73,7 +73,7 @@ impl Lock {
         self.session.as_ref().map_or(0, |session| session.lease.id)
     }
 
-    /// Waits until it is held.
+    /// Acquires the lock, waiting until it is free.
     pub async fn lock(&mut self, conn: &mut Conn) -> Result<(), Failure> {
         match self.locker {
             Locker::Stm => Ok(()),
@@ -86,7 +86,7 @@ impl Lock {
         }
     }
 
-    /// Gives it back.
+    /// Releases the lock.
     pub async fn unlock(&mut self, conn: &mut Conn) -> Result<(), Failure> {
         let key = std::mem::take(&mut self.key);
         match self.locker {
@@ -118,7 +118,7 @@ impl Lock {
         Ok(())
     }
 
-    /// Makes the worker's key, unless it is there.
+    /// Builds the transaction that creates the worker's lock key, or reads it if it already exists.
     fn queue_up(&self) -> pb::TxnRequest {
         let absent = pb::Compare {
             result: CompareResult::Equal as i32,
@@ -134,11 +134,11 @@ impl Lock {
     }
 }
 
-/// A lease that a task keeps alive.
+/// A lease that a background task keeps alive.
 #[derive(Debug)]
 struct Session {
     lease: Lease,
-    /// Ends when it is dropped.
+    /// The lease renewal task, which is aborted on drop.
     renewals: JoinSet<()>,
 }
 
@@ -154,12 +154,12 @@ impl Session {
 async fn renew(lease: Lease, mut conn: Conn) {
     loop {
         tokio::time::sleep(RENEWAL).await;
-        // There is time for another; and without the lease, the lock's own calls fail.
+        // Ignore errors. The next renewal is still within the TTL, and lock calls report an expired lease themselves.
         let _ = lease.keep_alive(&mut conn).await;
     }
 }
 
-/// The youngest key older than `mine`, and the revision it was seen at.
+/// Returns the newest lock key created before `my_revision`, and the store revision of that read.
 async fn before(conn: &mut Conn, mine: i64) -> Result<Option<(Bytes, i64)>, Failure> {
     let request = pb::RangeRequest {
         key: format!("{NAME}/").into(),
@@ -182,7 +182,7 @@ async fn until_deleted(conn: &mut Conn, key: Bytes, start_revision: i64) -> Resu
         let answer = call.receiver.next().await?.ok_or_else(malformed)?;
         let answer = pb::WatchResponse::decode(answer).map_err(|_| malformed())?;
         if answer.canceled {
-            return Err(Failure::Wrong(format!("canceled: {}", answer.cancel_reason)));
+            return Err(Failure::Wrong(format!("watch canceled: {}", answer.cancel_reason)));
         }
         if answer.events.iter().any(|event| event.r#type == EventType::Delete as i32) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! What is sent and how answers are checked, one file a kind of load.
+//! The benchmark workloads. Each module defines the requests to send and how to validate the responses.
 
 pub mod kv;
 pub mod lease;

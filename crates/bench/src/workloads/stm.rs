@@ -1,8 +1,6 @@
-//! `stm`: software transactions, as clientv3's `concurrency` makes them: reads one by one, then one transaction that
-//! holds only if nothing read has changed; otherwise all again.
+//! The `stm` workload: software transactional memory as in clientv3's `concurrency` package. It reads keys one at a time, commits with a transaction that succeeds only if they are unchanged, and retries on conflict.
 //!
-//! After a conflict everything is read anew; clientv3 takes what the failed transaction fetched where isolation is
-//! `s` or `ss`.
+//! A retry reads all keys again, whereas clientv3 reuses the values fetched by the failed transaction at isolation levels `s` and `ss`.
 
 use crate::conn::Conn;
 use crate::keys::{KeyEncoder, Random};
@@ -16,22 +14,22 @@ use api::pb::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
-/// Bytes of a key.
+/// Key size in bytes.
 const KEY: usize = 16;
 
-/// What a transaction is kept from seeing.
+/// The isolation level of an STM transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Isolation {
     ReadCommitted,
     RepeatableReads,
-    /// All reads at the first one's revision.
+    /// All reads use the revision of the first read.
     Serializable,
-    /// … and nothing written meanwhile to what it writes.
+    /// Like `Serializable`, but also conflicts if a key that it writes was modified after the first read.
     SerializableSnapshot,
 }
 
 impl Isolation {
-    /// `c`, `r`, `s`, `ss`.
+    /// Parses the value of `--isolation`: `c`, `r`, `s` or `ss`.
     pub fn parse(text: &str) -> Option<Isolation> {
         Some(match text {
             "c" => Isolation::ReadCommitted,
@@ -47,19 +45,19 @@ impl Isolation {
     }
 }
 
-/// The workload.
+/// The workload of the `stm` command.
 #[derive(Clone, Debug)]
 pub struct Stm {
     pub isolation: Isolation,
     pub locker: Locker,
-    /// Keys there are, and those that one transaction reads.
+    /// Total number of keys.
     pub keys: u64,
     pub keys_per_txn: u64,
     pub write_percent: u64,
     pub value_size: usize,
 }
 
-/// What a worker keeps.
+/// Per-worker state of the STM workload.
 #[derive(Debug)]
 pub struct Worker {
     random: Random,
@@ -67,10 +65,10 @@ pub struct Worker {
     lock: Lock,
 }
 
-/// One attempt's reads.
+/// The read set of one transaction attempt.
 #[derive(Debug, Default)]
 struct Reads {
-    /// Keys with the revisions of their last change; 0 where there is none.
+    /// The keys read and their modification revisions, which are 0 for missing keys.
     seen: Vec<(Bytes, i64)>,
     revision: i64,
 }

@@ -1,11 +1,8 @@
-//! Watch delivery: watchers on keys, puts to those keys, every event counted and checked.
+//! The watch delivery workload. It puts to watched keys, and counts and validates every event.
 //!
-//! Each put's value begins with its number, so an event tells which put it belongs to and its delivery time is from the
-//! sending of that put (in an open loop: from when it was due). An event must be of its watcher's key and newer than the
-//! watcher's last; at the end each watcher must have had exactly its key's puts. A stream that breaks is opened again, and
-//! its watchers go on behind their last events, as clientv3's do.
+//! Each value starts with the put's sequence number, so event latency can be measured from when that put was sent (or was due, in an open loop). An event must match its watcher's key and be newer than the watcher's previous event. At the end, each watcher must have received exactly the puts to its key. As in clientv3, a broken stream is reopened and its watchers resume after their last events.
 //!
-//! Puts and watchers have threads and connections of their own: an answer to a put must not wait behind a thousand events.
+//! Puts and watchers use separate threads and connections, so that a put response never queues behind thousands of events.
 
 use crate::conn::Conn;
 use crate::pacer::{Alarm, Pace, Pacer};
@@ -28,36 +25,36 @@ use std::time::Duration;
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::Instant;
 
-/// How long answers that are late may take when the time is over, and how long no event may come before the last one did.
+/// How long to wait for outstanding put responses after the run ends, and for the next event while some are missing.
 const PATIENCE: Duration = Duration::from_secs(60);
 const CHECK: Duration = Duration::from_millis(1);
-/// How often somebody who looks on is told.
+/// Interval for updating the progress counter.
 const LOOK: Duration = Duration::from_millis(100);
-/// Pause before a stream that broke is opened again.
+/// Delay before a broken watch stream is reopened.
 pub const REOPEN: Duration = Duration::from_millis(100);
-/// Bytes of a put's number in its value.
+/// Size in bytes of the sequence number at the start of each value.
 const NUMBER: usize = 8;
-/// Puts that the watchers' thread remembers: those of a few reads of history.
+/// Number of puts that the watcher thread caches, enough for a few batches of replayed history.
 const KNOWN: usize = 4096;
 
-/// From when an event's time counts.
+/// The instant from which an event's latency is measured.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// The sending of its put.
+    /// Measure from when the put was sent.
     Sent,
-    /// The answer to its put; zero where the event came first (`watch-latency`).
+    /// Measure from the put's response, as `watch-latency` does. The latency is zero if the event arrives first.
     Answered,
 }
 
-/// What to watch and to put.
+/// The parameters of a watch benchmark.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub target: Target,
-    /// Connections that the watchers' streams are spread over; puts have as many more, at most one a client.
+    /// Number of connections for the watch streams. Puts use the same number of additional connections, but at most one per client.
     pub conns: usize,
     pub streams: usize,
     pub watchers_per_stream: usize,
-    /// Watcher i watches key i mod keys; put i goes to key i mod keys.
+    /// The watched keys. Watcher `i` and put `i` both use key `i % keys.len()`.
     pub keys: Vec<Bytes>,
     pub prev_kv: bool,
     pub value_size: usize,
@@ -66,41 +63,41 @@ pub struct Plan {
     pub duration: Option<Duration>,
     pub pace: Pace,
     pub origin: Origin,
-    /// Keeps one row a second.
+    /// Whether to record per-second statistics.
     pub sample: bool,
-    /// Processes whose CPU time and memory belong to the outcome.
+    /// IDs of the server processes whose CPU time and memory are measured.
     pub servers: Vec<u32>,
 }
 
 impl Plan {
-    /// Events that there will be; `None` where the time ends the puts.
+    /// Returns the expected total number of events, or `None` if the run is limited by time.
     pub fn events(&self) -> Option<u64> {
         let keys = self.keys.len().max(1) as u64;
         let watchers = (self.streams * self.watchers_per_stream) as u64;
-        // Of n things dealt out to all keys in turn, key k gets so many.
+        // The number of items that `key` gets when `n` items are assigned to the keys round-robin.
         let share = |n: u64, key: u64| n / keys + u64::from(key < n % keys);
         self.puts.map(|puts| (0..keys).map(|key| share(puts, key) * share(watchers, key)).sum())
     }
 }
 
-/// What came of it.
+/// The measurements of a watch benchmark.
 #[derive(Clone, Debug, Default)]
 pub struct Outcome {
     pub creation: Samples,
     pub creation_took: Duration,
     pub puts: Samples,
-    /// From the first put to the last answer.
+    /// Time from the first put to the last put response.
     pub puts_took: Duration,
     pub events: Samples,
-    /// From the first put to the last event.
+    /// Time from the first put to the last event.
     pub took: Duration,
     pub own_cpu: Duration,
-    /// What the servers had used when all watchers were there, and behind the last event. `None` where one of them is gone.
+    /// Resource usage of the servers after all watchers were created and after the last event. `None` if a server has exited.
     pub servers: Option<[Usage; 2]>,
 }
 
 impl Outcome {
-    /// Adds a later run's. What the servers used between the two does not count.
+    /// Adds the results of a later run, excluding the server CPU time used between the two.
     pub fn merge(&mut self, later: Outcome) {
         self.creation.merge(later.creation);
         self.creation_took += later.creation_took;
@@ -115,21 +112,21 @@ impl Outcome {
     }
 }
 
-/// A put, by its number.
+/// The send and acknowledgment times of one put.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     from: Instant,
     answered: Option<Instant>,
-    /// Whether it is among the puts that watchers are owed: its answer came, or an event of it.
+    /// Whether the put is counted among the expected events. That happens when its response or first event arrives.
     counted: bool,
 }
 
-/// What puts and watchers tell each other.
+/// State shared between the put thread and the watcher thread.
 #[derive(Debug)]
 struct Board {
     keys: Vec<Bytes>,
     ledger: Mutex<Ledger>,
-    /// The last answer has come.
+    /// Set when all puts have completed.
     all_sent: AtomicBool,
 }
 
@@ -139,7 +136,7 @@ struct Ledger {
     of_key: Vec<u64>,
 }
 
-/// What the watchers' tasks write on.
+/// State and measurements shared by the tasks that read the watch streams.
 #[derive(Debug)]
 struct Listener {
     board: Arc<Board>,
@@ -149,17 +146,17 @@ struct Listener {
     creation: RefCell<Samples>,
     events: RefCell<Samples>,
     last_event: Cell<Option<Instant>>,
-    /// Puts that were looked up lately, each at the place of its number: many watchers are told of the same.
+    /// A direct-mapped cache of puts by sequence number, because many watchers receive an event for the same put.
     known: RefCell<Vec<Option<(u64, Sent)>>>,
 }
 
-/// What the watchers came to.
+/// The event latencies and the time of the last event, as measured by the watcher thread.
 struct Heard {
     events: Samples,
     last: Option<Instant>,
 }
 
-/// One watcher of a stream.
+/// The state of one watcher on a stream.
 #[derive(Clone, Debug)]
 struct Watcher {
     key: usize,
@@ -167,23 +164,23 @@ struct Watcher {
     seen: u64,
 }
 
-/// A response whose end has not come yet.
+/// A watch response that has been only partly received.
 #[derive(Debug, Default)]
 struct Response {
-    /// 0 until that field has come: the ids that are asked for begin at 1.
+    /// The watch ID, or 0 until that field arrives. Requested IDs start at 1.
     watch_id: i64,
-    /// From when the time of each of its events counts.
+    /// For each event so far, the instant from which its latency is measured.
     origins: Vec<Option<Instant>>,
 }
 
 type Watchers = Rc<RefCell<Vec<Watcher>>>;
 
-/// Runs the plan to its end.
+/// Runs the watch benchmark to completion.
 pub fn run(plan: &Plan) -> io::Result<Outcome> {
     run_seen(plan, &AtomicU64::new(0))
 }
 
-/// [`run`], which tells in `seen` how many events have come: others may look on.
+/// Like [`run`], but stores the number of events received in `counter` so that other threads can observe progress.
 pub fn run_seen(plan: &Plan, seen: &AtomicU64) -> io::Result<Outcome> {
     let board = Arc::new(Board::new(plan));
     let (runtime, local) = (runtime()?, LocalSet::new());
@@ -192,9 +189,9 @@ pub fn run_seen(plan: &Plan, seen: &AtomicU64) -> io::Result<Outcome> {
     std::thread::scope(|scope| {
         let (tell, created) = mpsc::channel();
         let watchers = scope.spawn(|| watch_all(plan, &board, tell, seen));
-        let heard = || watchers.join().unwrap_or_else(|_| Err(io::Error::other("the watchers' thread panicked")));
+        let heard = || watchers.join().unwrap_or_else(|_| Err(io::Error::other("the watcher thread panicked")));
         let Ok((creation, creation_took)) = created.recv() else {
-            return Err(heard().err().unwrap_or_else(|| io::Error::other("the watchers are gone")));
+            return Err(heard().err().unwrap_or_else(|| io::Error::other("the watcher thread exited before creating the watchers")));
         };
         let (cpu, before, start) = (procs::own_cpu(), Usage::of_all(&plan.servers), Instant::now());
         let all_sent = AllSent(&board);
@@ -215,7 +212,7 @@ pub fn run_seen(plan: &Plan, seen: &AtomicU64) -> io::Result<Outcome> {
     })
 }
 
-/// Tells the watchers at its end that no more puts come, whatever became of them.
+/// A guard that signals the watcher thread on drop that no more puts follow, even if the puts failed.
 struct AllSent<'a>(&'a Board);
 
 impl Drop for AllSent<'_> {
@@ -224,7 +221,7 @@ impl Drop for AllSent<'_> {
     }
 }
 
-/// The watchers' thread: tells when all are there, and listens until they have what they are owed.
+/// Runs the watcher thread. Reports on `created` once all watchers exist, and then receives events until none are missing.
 fn watch_all(
     plan: &Plan,
     board: &Arc<Board>,
@@ -232,7 +229,7 @@ fn watch_all(
     seen: &AtomicU64,
 ) -> io::Result<Heard> {
     if matches!(plan.pace, Pace::Open { .. }) {
-        // The puts' times are measured beside the watchers, whose own work on the load's core must not delay them.
+        // Put latency is measured on the same core, so event processing must not delay the puts.
         crate::affinity::give_way();
     }
     runtime()?.block_on(LocalSet::new().run_until(listen(plan, board, created, seen)))
@@ -250,7 +247,7 @@ async fn listen(
         0 => Vec::new(),
         _ => Conn::open_all(&plan.target, plan.conns.max(1)).await.map_err(refused)?,
     };
-    // All streams at once, as etcd's tool has it: what is measured is how long a watcher takes among others.
+    // Open all streams concurrently, like etcd's `benchmark` tool, to measure watch creation under contention.
     let mut opening = JoinSet::new();
     for number in 0..plan.streams {
         let (listener, conn) = (listener.clone(), conns[number % conns.len()].clone());
@@ -263,7 +260,7 @@ async fn listen(
         let listener = listener.clone();
         streams.spawn_local(async move { listener.receive(call, conn, &watchers).await });
     }
-    // Nobody listens if the puts could not begin: then there is nothing to wait for either.
+    // Ignore the send error. The receiver is gone only if the puts could not start, and then no events are expected.
     let _ = created.send((listener.creation.take(), start.elapsed()));
     tokio::select! {
         () = wait_for_events(board, &all) => {}
@@ -274,13 +271,13 @@ async fn listen(
     Ok(Heard { events: listener.events.take(), last: listener.last_event.get() })
 }
 
-/// The framed request for a watcher of one key, from `start_revision` on (0: from now).
+/// Returns an encoded request to watch `key` from `start_revision`. Zero means from now.
 pub fn create(key: &Bytes, watch_id: i64, start_revision: i64, prev_kv: bool) -> Bytes {
     let create = pb::WatchCreateRequest { key: key.clone(), watch_id, start_revision, prev_kv, ..Default::default() };
     framed(create)
 }
 
-/// Any watch request, framed.
+/// Encodes a watch creation request with its gRPC prefix.
 pub fn framed(create: pb::WatchCreateRequest) -> Bytes {
     frame(&pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
 }
@@ -313,11 +310,11 @@ async fn put_all(plan: &Plan, conns: &[Conn], board: &Arc<Board>) -> io::Result<
     let outstanding = workers.len() as u64;
     workers.shutdown().await;
     let mut times = times.take();
-    times.fail_many("no answer when the run was over".to_owned(), outstanding);
+    times.fail_many("no response before the end of the run".to_owned(), outstanding);
     Ok(times)
 }
 
-/// One client that puts.
+/// A client that writes to the watched keys.
 struct Putter {
     board: Arc<Board>,
     issued: Rc<Cell<u64>>,
@@ -361,7 +358,7 @@ impl Putter {
     }
 }
 
-/// Until watchers have had what they are owed, or nothing comes any more.
+/// Waits until the watchers have received all expected events, or none arrives for `DRAIN_TIMEOUT`.
 async fn wait_for_events(board: &Board, all: &[Watchers]) {
     while !board.all_sent.load(Ordering::Acquire) {
         tokio::time::sleep(CHECK).await;
@@ -407,7 +404,7 @@ impl Board {
         }
     }
 
-    /// Events that watchers are owed and have not had.
+    /// Returns the number of expected events that the watchers have not received.
     fn missing(&self, all: &[Watchers]) -> u64 {
         let ledger = self.ledger();
         let missing = |watcher: &Watcher| ledger.of_key[watcher.key].saturating_sub(watcher.seen);
@@ -416,7 +413,7 @@ impl Board {
 }
 
 impl Ledger {
-    /// A put, which watchers are owed from now on: its answer came, or an event where the answer was lost with a connection.
+    /// Marks put `number` as applied, so that all watchers of its key expect an event. Either the response or an event proves this, because a response can be lost with its connection.
     fn owed(&mut self, number: u64, key: usize) -> Option<Sent> {
         let sent = self.sent.get_mut(number as usize)?.as_mut()?;
         self.of_key[key] += u64::from(!sent.counted);
@@ -439,7 +436,7 @@ impl Listener {
         }
     }
 
-    /// Opens a stream and makes its watchers, one after another.
+    /// Opens a watch stream and creates its watchers one at a time.
     async fn open(&self, number: usize, mut conn: Conn) -> Result<(Duplex, Conn, Watchers), Failure> {
         let mut call = conn.stream(Rpc::Watch).await?;
         let mut watchers = Vec::new();
@@ -459,7 +456,7 @@ impl Listener {
         Ok((call, conn, Rc::new(RefCell::new(watchers))))
     }
 
-    /// Reads a stream's events until the run is over, on a new stream where one breaks.
+    /// Reads a stream's events until the run ends, reopening the stream after an outage.
     async fn receive(&self, call: Duplex, mut conn: Conn, watchers: &Watchers) {
         let mut ended = self.read_stream(call, watchers).await;
         while ended.is_outage() {
@@ -471,7 +468,7 @@ impl Listener {
         self.fail(ended.to_string());
     }
 
-    /// Reads events; why no more come.
+    /// Reads events until the stream fails or ends, and returns the reason.
     async fn read_stream(&self, mut call: Duplex, watchers: &Watchers) -> Failure {
         let messages = match call.receiver.messages().await {
             Ok(messages) => messages,
@@ -491,15 +488,15 @@ impl Listener {
                 self.deliver(&mut response);
             }
         };
-        // The watchers are behind these events, and go on from there.
+        // Count the events of an incomplete response too, because the watchers resume after them.
         self.deliver(&mut response);
         ended
     }
 
-    /// A new stream with the same watchers, each behind its last event.
+    /// Opens a new stream and resumes each watcher after its last event.
     async fn reopen(&self, conn: &mut Conn, watchers: &Watchers) -> Result<Duplex, Failure> {
         tokio::time::sleep(REOPEN).await;
-        // A server that was restarted may have forgotten the token.
+        // Log in again, because a restarted server may no longer accept the token.
         conn.log_in().await?;
         let mut call = conn.stream(Rpc::Watch).await?;
         for (place, watcher) in watchers.borrow().iter().enumerate() {
@@ -509,7 +506,7 @@ impl Listener {
         Ok(call)
     }
 
-    /// Looks now and then how many events there are; never ends.
+    /// Periodically stores the number of received events in `counter`. Never returns.
     async fn tell(&self, seen: &AtomicU64) {
         loop {
             seen.store(self.events.borrow().len(), Ordering::Relaxed);
@@ -521,14 +518,14 @@ impl Listener {
         self.events.borrow_mut().fail(text);
     }
 
-    /// Checks the next fields of a response.
+    /// Parses and validates the next protobuf fields of a watch response.
     fn read(&self, fields: &[u8], response: &mut Response, watchers: &mut [Watcher]) -> Result<(), Failure> {
         let mut checked = Ok(());
         let seen = skim::watch(fields, |seen, pair| {
             let place = usize::try_from(seen.watch_id.max(response.watch_id) - 1).ok();
             let sent = match place.and_then(|place| watchers.get_mut(place)) {
                 Some(watcher) => self.event(watcher, &pair),
-                None => Err(Failure::Wrong("an event of no watcher".to_owned())),
+                None => Err(Failure::Wrong("event for an unknown watch ID".to_owned())),
             };
             match sent {
                 Ok(from) => response.origins.push(from),
@@ -538,12 +535,12 @@ impl Listener {
         let seen = seen.ok_or_else(malformed)?;
         response.watch_id = seen.watch_id.max(response.watch_id);
         if seen.canceled {
-            return Err(Failure::Wrong(format!("canceled: {}", String::from_utf8_lossy(seen.cancel_reason))));
+            return Err(Failure::Wrong(format!("watch canceled: {}", String::from_utf8_lossy(seen.cancel_reason))));
         }
         checked
     }
 
-    /// A response has ended: only now would a client see its events.
+    /// Records event latencies once a response is complete, because a real client sees no event before then.
     fn deliver(&self, response: &mut Response) {
         response.watch_id = 0;
         if response.origins.is_empty() {
@@ -556,26 +553,26 @@ impl Listener {
         self.last_event.set(Some(now));
     }
 
-    /// Checks an event; from when its time counts, if that has been.
+    /// Validates an event and returns the instant to measure its latency from, or `None` if that is a put response that has not arrived yet.
     fn event(&self, watcher: &mut Watcher, pair: &skim::Pair<'_>) -> Result<Option<Instant>, Failure> {
         if pair.key != self.board.keys[watcher.key] {
-            return Err(Failure::Wrong("an event of another key".to_owned()));
+            return Err(Failure::Wrong("event for a key that the watcher does not watch".to_owned()));
         }
         if pair.mod_revision <= watcher.last_revision {
-            return Err(Failure::Wrong("an event out of order".to_owned()));
+            return Err(Failure::Wrong("event out of revision order".to_owned()));
         }
         watcher.last_revision = pair.mod_revision;
         watcher.seen += 1;
         let number = pair.value.first_chunk::<NUMBER>().map(|bytes| u64::from_le_bytes(*bytes));
         let sent = number.and_then(|number| self.sent(number, watcher.key));
-        let sent = sent.ok_or_else(|| Failure::Wrong("an event of no put".to_owned()))?;
+        let sent = sent.ok_or_else(|| Failure::Wrong("event does not match any put that was sent".to_owned()))?;
         Ok(match self.origin {
             Origin::Sent => Some(sent.from),
             Origin::Answered => sent.answered,
         })
     }
 
-    /// The put of an event. The ledger is asked seldom: the next put waits for its lock, and this thread may be a long time away.
+    /// Looks up the put that caused an event. Uses a cache to avoid the shared lock, because puts need it and this low-priority thread may be descheduled while holding it.
     fn sent(&self, number: u64, key: usize) -> Option<Sent> {
         let place = &mut self.known.borrow_mut()[number as usize % KNOWN];
         let will_do = |sent: &Sent| self.origin == Origin::Sent || sent.answered.is_some();
@@ -586,7 +583,7 @@ impl Listener {
     }
 }
 
-/// `keys` without those that come twice: two watched keys that are the same are one.
+/// Removes duplicates from `keys`, preserving their order.
 pub fn distinct(keys: Vec<Bytes>) -> Vec<Bytes> {
     let mut places = BTreeMap::new();
     keys.into_iter().filter(|key| places.insert(key.clone(), ()).is_none()).collect()

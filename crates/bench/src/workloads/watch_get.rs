@@ -1,4 +1,4 @@
-//! `watch-get`: serializable gets of one client while many watchers read the past.
+//! The `watch-get` workload: one client sends serializable gets while many watchers replay history.
 
 use crate::conn::Conn;
 use crate::procs::{self, Usage};
@@ -18,24 +18,24 @@ use tokio::time::Instant;
 /// The key that is watched.
 pub const KEY: &str = "watchkey";
 
-/// What to do.
+/// The parameters of the `watch-get` workload.
 #[derive(Clone, Debug)]
 pub struct WatchGet {
     pub target: Target,
-    /// Connections of the watchers; stream i uses connection i mod conns. The gets have one of their own.
+    /// Number of watcher connections. Stream `i` uses connection `i % conns`, and the gets use a separate one.
     pub conns: usize,
     pub streams: usize,
     pub watchers: usize,
-    /// Events each watcher waits for.
+    /// Number of events that each watcher waits for.
     pub events: u64,
     pub first_revision: i64,
-    /// Keeps one row a second.
+    /// Whether to record per-second statistics.
     pub sample: bool,
-    /// Processes whose CPU time and memory belong to the outcome.
+    /// IDs of the server processes whose CPU time and memory are measured.
     pub servers: Vec<u32>,
 }
 
-/// The gets, until all watchers have had their events; `seen` tells meanwhile how many gets there were.
+/// Measures gets until all watchers have received their events. Stores the number of completed gets in `counter`.
 pub fn run(work: &WatchGet, seen: &AtomicU64) -> io::Result<Outcome> {
     let runtime = runtime()?;
     let local = LocalSet::new();
@@ -69,7 +69,7 @@ async fn measure(work: &WatchGet, seen: &AtomicU64) -> io::Result<Outcome> {
     Ok(Outcome { lanes: vec![samples], elapsed, own_cpu, servers })
 }
 
-/// Reads one key over and over, until there is nobody to ask.
+/// Reads one key repeatedly. Returns only when no endpoint is reachable.
 async fn get(mut conn: Conn, samples: &mut Samples, seen: &AtomicU64) -> Failure {
     let get = frame(&pb::RangeRequest { key: "abc".into(), serializable: true, ..pb::RangeRequest::default() });
     loop {
@@ -86,11 +86,11 @@ async fn get(mut conn: Conn, samples: &mut Samples, seen: &AtomicU64) -> Failure
 async fn catch_up(mut conn: Conn, watchers: usize, events: u64, first_revision: i64) -> Result<(), Failure> {
     loop {
         match read_past(&mut conn, watchers, events, first_revision).await {
-            // From the start again: nobody noted which of the events had come.
+            // Restart from the first revision, because progress is not tracked per watcher.
             Err(failure) if failure.is_outage() => tokio::time::sleep(REOPEN).await,
             done => return done,
         }
-        // Where that fails, the next try says why.
+        // Ignore login errors, because the next attempt reports them.
         let _ = conn.log_in().await;
     }
 }
@@ -107,7 +107,7 @@ async fn read_past(conn: &mut Conn, watchers: usize, events: u64, first_revision
         let mut here = 0;
         let seen = skim::watch(&answer, |_, _| here += 1).ok_or_else(malformed)?;
         if seen.canceled {
-            return Err(Failure::Wrong(format!("canceled: {}", String::from_utf8_lossy(seen.cancel_reason))));
+            return Err(Failure::Wrong(format!("watch canceled: {}", String::from_utf8_lossy(seen.cancel_reason))));
         }
         missing = missing.saturating_sub(here);
     }

@@ -1,23 +1,20 @@
-//! Linearizable reads without asking the server (clientv3 `leasing`): whoever reads a key owns it from then on, keeps its
-//! value, and is asked before anybody else of the same circle writes it.
+//! Linearizable reads from a client-side cache (clientv3's `leasing`). A client that reads a key becomes its owner and caches the value. Other leasing clients with the same prefix must revoke the ownership before they write the key.
 //!
 //! ```text
-//! key        leasing key      who may write the key
-//! a          -                anybody
-//! a          PREFIXa = ""     the owner, whose lease is attached to it; whose reads of `a` ask nobody
-//! a          PREFIXa = REVOKE somebody waits until the owner deletes it, or its lease ends
+//! key   leasing key        state
+//! a     -                  not owned: any client may write `a`
+//! a     PREFIXa = ""       owned by the holder of the attached lease, which reads `a` from its cache
+//! a     PREFIXa = REVOKE   a writer waits for the owner to delete the leasing key, or for its lease to expire
 //! ```
 //!
-//! Keys, values and comparisons are those of clientv3, so that its users (`etcd grpc-proxy --experimental-leasing-prefix`)
-//! and ours are of one circle. **All who write such keys have to be**: a write past the protocol is not seen by the owner.
+//! Keys, values and comparisons match clientv3, so this client interoperates with its users, such as `etcd grpc-proxy --experimental-leasing-prefix`. **All writers of these keys must use the protocol**, because the owner does not see a write that bypasses it.
 //!
 //! Invariants:
-//! * Every write is guarded by the comparison that nobody owns the key newly: it is done, or the owner is asked first.
-//! * A value is kept only while the lease surely lives, counted from before its renewal was sent; [`owned`] has the rest.
-//! * Reads of ranges, of old revisions and of keys with a lease ask the server. Limits: [`Limits`].
+//! * Every write is guarded by a comparison that the key has no newer owner. If the guard fails, the writer revokes that ownership and retries.
+//! * A cached value is served only while the lease cannot have expired, counted from before its last renewal was sent. The `cache` module has the other caching rules.
+//! * Reads of ranges, past revisions and keys with a lease go to the server. [`Limits`] bounds the cache size.
 //!
-//! The faults of clientv3's own are not copied: a value kept beside a write in doubt, a lease of the key forgotten, a key
-//! given back never when it was owned again meanwhile, a transaction that turns for ever over a key that it owns itself.
+//! These clientv3 bugs are not reproduced: caching a value after a write with an unknown outcome, losing a key's lease, never releasing a key that was reacquired, and looping forever in a transaction on a key that the client itself owns.
 
 mod owned;
 mod session;
@@ -40,17 +37,17 @@ use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
-/// What a leasing key says when somebody waits for it.
+/// Value written to a leasing key to request that its owner release it.
 const REVOKE: &str = "REVOKE";
 
 impl Default for Limits {
-    /// 65,536 keys and 64 MiB.
+    /// Returns limits of 65,536 keys and 64 MiB.
     fn default() -> Limits {
         Limits { keys: 1 << 16, bytes: 64 << 20 }
     }
 }
 
-/// Where leasing keys are: the key itself, with a prefix put in behind the namespace.
+/// Maps between keys and leasing keys. A leasing key is the key with the leasing prefix inserted after the namespace.
 #[derive(Debug)]
 struct Names {
     namespace: Bytes,
@@ -68,14 +65,14 @@ impl Names {
         Some([&self.namespace, rest].concat().into())
     }
 
-    /// All leasing keys.
+    /// Returns the range that covers all leasing keys.
     fn all(&self) -> (Bytes, Bytes) {
         let first = self.leasing_key(&self.namespace);
         let end = prefix_end(&first);
         (first, end)
     }
 
-    /// The leasing keys of a range.
+    /// Returns the range of leasing keys that corresponds to a key range.
     fn range(&self, key: &[u8], end: &[u8]) -> (Bytes, Bytes) {
         let is_of_namespace = end != b"\0" && end.starts_with(&self.namespace);
         let end = if is_of_namespace { self.leasing_key(end) } else { self.all().1 };
@@ -87,17 +84,16 @@ impl Names {
 struct Shared {
     client: Client,
     names: Names,
-    /// Seconds.
+    /// TTL of the session lease, in seconds.
     ttl: i64,
     owned: Mutex<Owned>,
-    /// None while there is none.
+    /// The current session, or `None` while a new one is being created.
     session: Mutex<Option<Session>>,
-    /// The lease was found to be gone before its renewal was due.
+    /// Notified when a request finds that the session lease is gone before the next renewal does.
     lost: Notify,
 }
 
-/// A client whose reads of keys it owns ask nobody. Clones share what they own; the last one that goes leaves it to time
-/// ([`Leasing::close`] gives it back at once).
+/// A client that serves reads of the keys it owns from a local cache. Clones share the cache. After the last clone is dropped, the keys stay owned until the lease expires. [`Leasing::close`] releases them immediately.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), client::Error> {
@@ -105,8 +101,8 @@ struct Shared {
 /// let client = client::Client::connect(client::Config::default()).await?;
 /// let leasing = client::Leasing::join(&client, "leases/", 60, client::Limits::default()).await?;
 /// let get = pb::RangeRequest { key: "config".into(), ..Default::default() };
-/// leasing.range(get.clone()).await?; // asks the server
-/// leasing.range(get).await?; // does not
+/// leasing.range(get.clone()).await?; // read from the server
+/// leasing.range(get).await?; // read from the cache
 /// leasing.close().await
 /// # }
 /// ```
@@ -127,19 +123,20 @@ impl Drop for Background {
 }
 
 impl Leasing {
-    /// Joins the circle of those who lease below `prefix`, with a lease of so many seconds: so long a key of a client that
-    /// vanished can't be written. Runs a task on the present runtime.
+    /// Creates a leasing client that coordinates with others through keys under `prefix`. Spawns a task on the current runtime.
+    ///
+    /// `ttl` is the session TTL in seconds. If the client crashes, its keys cannot be written for up to that long.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn join(client: &Client, prefix: impl Into<Bytes>, ttl: i64, limits: Limits) -> Result<Leasing, Error> {
         Leasing::join_in(client, Bytes::new(), prefix, ttl, limits).await
     }
 
-    /// As [`Leasing::join`], for keys that all begin with a namespace: the prefix follows it in leasing keys.
+    /// Like [`Leasing::join`], for keys that all start with `namespace`. In leasing keys, `prefix` follows the namespace.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn join_in(
         client: &Client,
         namespace: impl Into<Bytes>,
@@ -149,7 +146,7 @@ impl Leasing {
     ) -> Result<Leasing, Error> {
         let names = Names { namespace: namespace.into(), prefix: prefix.into() };
         let owned = Mutex::new(Owned::new(limits));
-        // What runs in the background has no deadline.
+        // The background task must outlive the caller's deadline.
         let background = client.without_deadline();
         let shared =
             Arc::new(Shared { client: background, names, ttl, owned, session: Mutex::new(None), lost: Notify::new() });
@@ -160,16 +157,15 @@ impl Leasing {
         Ok(Leasing { shared, client: client.clone(), _background: background })
     }
 
-    /// The same with another deadline, or on behalf of somebody else. Writes of others find what is owned here; their reads
-    /// ask the server, which knows what they may read.
+    /// Returns a handle that shares the cache but sends requests through `client`, which may have another deadline or user. Another user's writes invalidate the cache, but that user's reads go to the server, which checks permissions.
     pub fn with(&self, client: Client) -> Leasing {
         Leasing { client, ..self.clone() }
     }
 
-    /// Gives all keys back and ends.
+    /// Stops the client and releases all keys by revoking the session lease.
     ///
     /// # Errors
-    /// The server's; keys are then free when the lease ends.
+    /// Fails if the lease cannot be revoked. The keys are then released when it expires.
     pub async fn close(self) -> Result<(), Error> {
         self._background.0.abort();
         self.shared.owned.lock().clear();
@@ -180,10 +176,10 @@ impl Leasing {
         }
     }
 
-    /// Reads keys; one key that is owned without asking.
+    /// Reads keys. A read of a single owned key is served from the cache.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse, Error> {
         if !is_kept(&request) || !self.is_own() {
             return self.client.range(request).await;
@@ -201,13 +197,13 @@ impl Leasing {
     }
 
     fn known(&self, key: &Bytes) -> Option<Known> {
-        // The lock of what is owned is held while the lease is looked at: a session that ends clears it behind that.
+        // Check the lease while holding the cache lock, because an ending session drops its lease first and clears the cache afterward.
         let mut owned = self.shared.owned.lock();
         self.own_lease()?;
         owned.known(key).cloned()
     }
 
-    /// Whether this asks on behalf of whoever joined.
+    /// Returns whether this handle authenticates as the user that created the session.
     fn is_own(&self) -> bool {
         self.client.is_same_user(&self.shared.client)
     }
@@ -216,13 +212,13 @@ impl Leasing {
         self.lease().filter(|_| self.is_own())
     }
 
-    /// The lease, if it surely lives.
+    /// Returns the ID of the session lease, unless the lease may have expired.
     fn lease(&self) -> Option<i64> {
         let session = *self.shared.session.lock();
         session.filter(|session| Instant::now() < session.lives_until).map(|session| session.lease)
     }
 
-    /// Reads a key, and owns it if nobody else does; `None`: it may not be owned now.
+    /// Reads a key and takes ownership if it has no owner. Returns `None` if the client may not acquire the key now.
     async fn acquire(&self, key: &Bytes) -> Result<Option<Known>, Error> {
         let Some(ticket) = self.shared.owned.lock().begin_read(key, Instant::now()) else { return Ok(None) };
         let reading = Reading { leasing: self, ticket: Some(ticket) };
@@ -244,8 +240,7 @@ impl Leasing {
         known
     }
 
-    /// Reads a key and makes its leasing key, where there is none. Answers also whether it is ours. May be sent twice: who
-    /// owns it already is told so.
+    /// Reads a key and creates its leasing key if there is none. Also returns whether this client owns the key. The transaction is safe to resend, because a retry recognizes the client's own leasing key.
     async fn ask_to_own(&self, key: &Bytes, lease: i64) -> Result<Option<(Known, bool)>, Error> {
         let leasing_key = self.shared.names.leasing_key(key);
         let get = |key: Bytes| op(Op::RequestRange(pb::RangeRequest { key, ..Default::default() }));
@@ -263,13 +258,13 @@ impl Leasing {
             _ => None,
         });
         let Some(kv) = ranges.next() else { return Ok(None) };
-        // One that somebody waits for is given back already.
+        // A leasing key marked `REVOKE` no longer counts as owned.
         let mut is_ours = || ranges.next().flatten().is_some_and(|kv| kv.lease == lease && kv.value.is_empty());
         let is_ours = succeeded || is_ours();
         Ok(Some((Known { header, kv }, is_ours)))
     }
 
-    /// Has keys given back by and by. Where no runtime is left to do it, the lease ends sooner or later.
+    /// Releases keys in background tasks. If the runtime is gone, lease expiry releases them instead.
     fn give_back(&self, all: Vec<Leaving>) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         for leaving in all {
@@ -281,7 +276,7 @@ impl Leasing {
     /// Writes a key.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed, be it while another owner has the key.
+    /// Fails if the server returns an error or the deadline expires, possibly while waiting for another owner to release the key.
     pub async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse, Error> {
         let key = request.key.clone();
         let (header, done) = self.write_one(&key, Op::RequestPut(request)).await?;
@@ -294,7 +289,7 @@ impl Leasing {
     /// Deletes keys.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed, be it while another owner has a key.
+    /// Fails if the server returns an error or the deadline expires, possibly while waiting for another owner to release a key.
     pub async fn delete_range(&self, request: pb::DeleteRangeRequest) -> Result<pb::DeleteRangeResponse, Error> {
         let key = request.key.clone();
         let range = (key.clone(), request.range_end.clone());
@@ -314,19 +309,19 @@ impl Leasing {
         }
     }
 
-    /// Forgets history.
+    /// Compacts the key-value history.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed.
+    /// Fails if the server returns an error or the deadline expires.
     pub async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse, Error> {
         self.client.compact(request).await
     }
 
-    /// Writes one key and reads it in the same transaction, so that what is kept is what is there.
+    /// Writes one key and reads it back in the same transaction, so that the cached value matches the store.
     async fn write_one(&self, key: &Bytes, request: Op) -> Result<(Option<pb::ResponseHeader>, Option<Done>), Error> {
         let written = txn::Written { keys: vec![key.clone()], ranges: Vec::new() };
         let mut requests = vec![op(request)];
-        // Others may be allowed to write it only.
+        // Skip the read for other users, because they may have only write permission.
         let reads = Some(key).filter(|_| self.is_own());
         if reads.is_some() {
             requests.push(op(Op::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() })));
@@ -335,7 +330,7 @@ impl Leasing {
         Ok((header, responses.drain(..).next().and_then(|response| response.response)))
     }
 
-    /// Asks an owner for its key, and waits until it is free.
+    /// Marks a leasing key as `REVOKE` and waits until it is deleted.
     async fn ask_back(&self, key: &Bytes, created: i64) -> Result<(), Error> {
         let put = pb::PutRequest { key: key.clone(), value: REVOKE.into(), ignore_lease: true, ..Default::default() };
         let request = pb::TxnRequest {
@@ -343,7 +338,7 @@ impl Leasing {
             success: vec![op(Op::RequestPut(put))],
             failure: Vec::new(),
         };
-        // Asked twice is asked once: it may be sent again.
+        // The request is idempotent, so it is safe to resend.
         let done = self.client.repeatable_txn(request).await?;
         if !done.succeeded {
             return Ok(());
@@ -353,14 +348,14 @@ impl Leasing {
         self.client.in_time(gone).await
     }
 
-    /// That nobody owns a key newly.
+    /// Returns a comparison that holds if `key` has no owner, or is still owned by this client.
     fn guard(&self, key: &Bytes) -> pb::Compare {
         let revision = self.shared.owned.lock().revision(key);
         created_before(&self.shared.names.leasing_key(key), revision + 1)
     }
 }
 
-/// A read under way, also one that its caller gives up.
+/// Guard that ends a pending read in the cache, even if the caller drops the future.
 struct Reading<'a> {
     leasing: &'a Leasing,
     ticket: Option<ReadTicket>,
@@ -384,14 +379,14 @@ impl Drop for Reading<'_> {
     }
 }
 
-/// A write under way. Of one that failed, or that its caller gave up, nobody knows whether it was done or is still to come.
+/// Guard for a pending write. Dropping it releases the keys, because a failed or canceled write may have been applied or may still be applied later.
 struct Writing<'a> {
     leasing: &'a Leasing,
     ticket: Option<WriteTicket>,
 }
 
 impl Writing<'_> {
-    /// It was done, or surely not.
+    /// Ends a write whose outcome is known: it was either applied or definitely not applied.
     fn end(mut self, known: Option<(&Bytes, Known)>) {
         if let Some(ticket) = self.ticket.take() {
             self.leasing.shared.owned.lock().end_write(ticket, known);
@@ -408,15 +403,15 @@ impl Drop for Writing<'_> {
 }
 
 fn unexpected() -> Error {
-    Error::Rpc { code: tonic::Code::Internal, message: "the server answered another request".into() }
+    Error::Rpc { code: tonic::Code::Internal, message: "response type does not match the request".into() }
 }
 
-/// Whether the answer to a read can be kept: of one key as it is now.
+/// Returns whether a read can be cached, which requires a single key at the current revision.
 fn is_kept(request: &pb::RangeRequest) -> bool {
     request.range_end.is_empty() && request.revision <= 0 && !request.key.is_empty()
 }
 
-/// What the server would answer.
+/// Builds the response that the server would return for `request` from a cached value.
 fn answer(known: &Known, request: &pb::RangeRequest) -> pb::RangeResponse {
     let is_wanted = |revision: i64, min: i64, max: i64| revision >= min && (max == 0 || revision <= max);
     let kv = known.kv.as_ref();

@@ -1,10 +1,9 @@
-//! What a leasing client owns and knows: a state machine without IO.
+//! The leasing client's cache of owned keys: a state machine without I/O.
 //!
-//! A value is kept of an owned key only, and only if nobody can have changed it since it was read:
-//! * Whoever else writes the key first takes it away ([`Owned::lose`]).
-//! * While a write of our own is under way, nothing is kept ([`Owned::begin_write`]): its moment is not known.
-//! * A write of which nobody knows whether it was done, or is still to come, ends the ownership: its guard then fails, once
-//!   somebody (we, too) owns the key anew.
+//! A value is cached only for an owned key, and only if it cannot have changed since it was read:
+//! * Another client must revoke the ownership before it writes the key (`Cache::invalidate`).
+//! * No value is cached while a local write is in flight (`Cache::begin_write`), because the write may take effect at any moment.
+//! * A write with an unknown outcome ends the ownership. If that write arrives after any client has reacquired the key, its guard fails.
 
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb::KeyValue;
@@ -12,19 +11,19 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use tokio::time::{Duration, Instant};
 
-/// How long a key is left to whoever wanted it (clientv3 `revokeBackoff`).
+/// How long to wait before reacquiring a key that another client revoked (clientv3's `revokeBackoff`).
 const BACKOFF: Duration = Duration::from_secs(2);
 
-/// What a client may keep. Past either, what was not read for longest is given back.
+/// Size limits of the leasing cache. When either is exceeded, the least recently read keys are released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Keys whose values are kept.
+    /// Maximum number of cached keys.
     pub keys: usize,
-    /// Of keys and values together.
+    /// Maximum total size of the cached keys and values, in bytes.
     pub bytes: usize,
 }
 
-/// A value at a revision; no value: there is no such key.
+/// The state of a key at a revision. `kv` is `None` if the key does not exist.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Known {
     pub header: pb::ResponseHeader,
@@ -33,60 +32,60 @@ pub struct Known {
 
 #[derive(Debug)]
 struct Entry {
-    /// Tells this ownership from earlier ones of the same key.
+    /// Distinguishes this ownership from earlier ownerships of the same key.
     id: u64,
-    /// Our leasing key was created at this revision or before, and every later owner's behind it.
+    /// Upper bound on the create revision of this client's leasing key. Any later owner's leasing key is newer.
     revision: i64,
-    /// Writes of our own under way, and how many ever began.
+    /// Number of local writes in flight.
     writing: usize,
     begun: u64,
     known: Option<Known>,
-    /// It is being given back: nothing is kept any more.
+    /// Whether the key is being released, in which case its value is no longer cached.
     is_leaving: bool,
     used: u64,
 }
 
-/// A key that is being read in order to own it.
+/// State shared by the in-flight reads that are trying to acquire a key.
 #[derive(Debug, Default)]
 struct Reading {
     readers: usize,
-    /// The newest revision at which it was taken away meanwhile.
+    /// Latest revision at which the ownership was lost while the reads were in flight.
     lost_at: i64,
 }
 
-/// A read under way.
+/// Handle for an in-flight read, passed from `begin_read` to `end_read`.
 #[derive(Debug)]
 pub struct ReadTicket {
     key: Bytes,
     session: u64,
-    /// The ownership it refreshes, and how many writes had begun; `None` where one was under way.
+    /// If the key is already owned, the entry's ID and its `writes_started` count when the read began. The count is `None` if a write was in flight.
     refreshes: Option<(u64, Option<u64>)>,
 }
 
-/// A write under way.
+/// Handle for an in-flight write, returned by `begin_write`.
 #[derive(Debug, Default)]
 pub struct WriteTicket {
-    /// Ownerships it writes below, and how many writes had begun with it; `None` where it was not alone.
+    /// Key, entry ID and `writes_started` count of each owned key that the write affects. The count is `None` if another write was in flight.
     touched: Vec<(Bytes, u64, Option<u64>)>,
 }
 
-/// A key to be given back: the leasing key created at this revision or before.
+/// A key to release, by deleting its leasing key if that was created at or before `revision`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leaving {
     pub key: Bytes,
     pub revision: i64,
 }
 
-/// All that one client owns.
+/// The keys that a leasing client owns, with their cached values.
 #[derive(Debug)]
 pub struct Owned {
     limits: Limits,
     entries: BTreeMap<Bytes, Entry>,
-    /// Keys by when they were read last.
+    /// Keys ordered from least to most recently read.
     by_use: BTreeMap<u64, Bytes>,
     bytes: usize,
     reading: BTreeMap<Bytes, Reading>,
-    /// Keys that others wanted, until when they are left to them.
+    /// Keys that other clients revoked, with the time at which each may be reacquired.
     wanted: BTreeMap<Bytes, Instant>,
     session: u64,
     ids: u64,
@@ -103,7 +102,7 @@ impl Owned {
         Owned { limits, entries, by_use, bytes: 0, reading, wanted, session: 0, ids: 0, uses: 0 }
     }
 
-    /// Forgets all: the session is over, and others may own what was ours.
+    /// Drops all entries when the session ends, because other clients may now own the keys.
     pub fn clear(&mut self) {
         self.entries.clear();
         self.by_use.clear();
@@ -111,7 +110,7 @@ impl Owned {
         self.session += 1;
     }
 
-    /// The value of a key, if it is known.
+    /// Returns the cached value of `key` and marks it as recently used.
     pub fn known(&mut self, key: &Bytes) -> Option<&Known> {
         let entry = self.entries.get_mut(key)?;
         entry.known.as_ref()?;
@@ -122,12 +121,12 @@ impl Owned {
         entry.known.as_ref()
     }
 
-    /// Up to which revision a leasing key is ours; 0: it is not.
+    /// Returns the highest create revision at which the leasing key of `key` belongs to this client, or 0 if the key is not owned.
     pub fn revision(&self, key: &Bytes) -> i64 {
         self.entries.get(key).map_or(0, |entry| entry.revision)
     }
 
-    /// A key will be asked for in order to own it; `None`: it may not be now.
+    /// Registers a read that will try to acquire `key`. Returns `None` if the key was recently revoked or is being released.
     pub fn begin_read(&mut self, key: &Bytes, now: Instant) -> Option<ReadTicket> {
         if self.wanted.get(key).is_some_and(|until| now < *until) {
             return None;
@@ -141,8 +140,7 @@ impl Owned {
         Some(ReadTicket { key: key.clone(), session: self.session, refreshes })
     }
 
-    /// The read is over. `known`: the leasing key is ours at the revision of this answer. Answers what has to be given back
-    /// in exchange.
+    /// Completes a read. `cached` is the result if this client owned the key at the response's revision. Returns the keys to release to stay within the limits.
     pub fn end_read(&mut self, ticket: ReadTicket, known: Option<Known>) -> Vec<Leaving> {
         let lost_at = self.end_reading(&ticket.key);
         let Some(known) = known.filter(|known| known.header.revision > lost_at) else { return Vec::new() };
@@ -157,7 +155,7 @@ impl Owned {
                     self.learn(&ticket.key, known);
                 }
             }
-            // Somebody else's read was first, or what it should refresh is gone.
+            // A concurrent read created the entry first, or the entry to refresh is gone.
             (Some(_), _) | (None, Some(_)) => {}
             (None, None) => self.insert(ticket.key, known),
         }
@@ -185,7 +183,7 @@ impl Owned {
         self.learn(&key, known);
     }
 
-    /// Keeps a value, unless it may vanish by itself.
+    /// Caches a value unless the key has a lease, whose expiry would delete the key without notice.
     fn learn(&mut self, key: &Bytes, known: Known) {
         let has_lease = known.kv.as_ref().is_some_and(|kv| kv.lease != 0);
         self.set(key, Some(known).filter(|_| !has_lease));
@@ -205,7 +203,7 @@ impl Owned {
         }
     }
 
-    /// Begins to give back what is too much, the least used first.
+    /// Starts releasing the least recently used keys until the cache is within its limits.
     fn shrink(&mut self) -> Vec<Leaving> {
         let mut leaving = Vec::new();
         while self.by_use.len() > self.limits.keys || self.bytes > self.limits.bytes {
@@ -215,7 +213,7 @@ impl Owned {
         leaving
     }
 
-    /// Ends what is kept of a key, which stays ours until the store knows.
+    /// Drops the cached value of `key`. The key stays owned until its leasing key is deleted on the server.
     fn leave(&mut self, key: &Bytes) -> Option<Leaving> {
         self.set(key, None);
         let entry = self.entries.get_mut(key)?;
@@ -226,19 +224,19 @@ impl Owned {
         Some(Leaving { key: key.clone(), revision: entry.revision })
     }
 
-    /// The store knows that the key is not ours any more.
+    /// Removes an entry after its leasing key was deleted on the server.
     pub fn left(&mut self, leaving: &Leaving) {
         if self.entries.get(&leaving.key).is_some_and(|entry| entry.is_leaving && entry.revision == leaving.revision) {
             self.remove(&leaving.key);
         }
     }
 
-    /// Somebody wants the key (`is_wanted`), or its leasing key is gone, since this revision.
+    /// Records that the ownership of `key` ended at `revision`, because a writer revoked it (`is_revoked`) or its leasing key was deleted.
     pub fn lose(&mut self, key: &Bytes, revision: i64, is_wanted: bool, now: Instant) {
         if let Some(reading) = self.reading.get_mut(key) {
             reading.lost_at = reading.lost_at.max(revision);
         }
-        // An ownership that began later is not meant.
+        // An ownership acquired after the event is unaffected.
         if self.entries.get(key).is_some_and(|entry| entry.revision < revision) {
             self.remove(key);
         }
@@ -248,7 +246,7 @@ impl Owned {
         }
     }
 
-    /// A write of these keys and ranges is about to be sent.
+    /// Registers a write to `keys` and `ranges` before it is sent, and drops their cached values.
     pub fn begin_write(&mut self, keys: &[Bytes], ranges: &[(Bytes, Bytes)]) -> WriteTicket {
         let mut touched: Vec<Bytes> = keys.iter().filter(|key| self.entries.contains_key(*key)).cloned().collect();
         let is_in = |key: &Bytes, (from, end): &(Bytes, Bytes)| key >= from && (end == "\0" || key < end);
@@ -267,7 +265,7 @@ impl Owned {
         ticket
     }
 
-    /// The write was done, or surely not. `known`: what a key is now, as the write itself has read it.
+    /// Completes a write whose outcome is known. `cached` is the new value, as read back by the same transaction.
     pub fn end_write(&mut self, ticket: WriteTicket, known: Option<(&Bytes, Known)>) {
         for (key, id, begun) in ticket.touched {
             let Some(entry) = self.entries.get_mut(&key).filter(|entry| entry.id == id) else { continue };
@@ -279,7 +277,7 @@ impl Owned {
         }
     }
 
-    /// Nobody knows whether the write was done. Answers what has to be given back.
+    /// Completes a write whose outcome is unknown. Returns the keys to release.
     pub fn doubt(&mut self, ticket: WriteTicket) -> Vec<Leaving> {
         let mut leaving = Vec::new();
         for (key, id, _) in ticket.touched {
@@ -309,7 +307,7 @@ mod tests {
     }
 
     fn acquire(owned: &mut Owned, key: &'static str, revision: i64) -> Vec<Leaving> {
-        let ticket = owned.begin_read(&key.into(), Instant::now()).expect("nobody wants it");
+        let ticket = owned.begin_read(&key.into(), Instant::now()).expect("key is not revoked");
         owned.end_read(ticket, Some(known(revision, "v")))
     }
 
@@ -317,17 +315,17 @@ mod tests {
     fn a_key_taken_away_while_it_is_read_is_not_kept() {
         let (mut owned, key, now) = (owned(), Bytes::from("k"), Instant::now());
         let ticket = owned.begin_read(&key, now).unwrap();
-        // The event came before the answer of the read that it follows.
+        // The watch event for revision 8 arrives before the read response for revision 7.
         owned.lose(&key, 8, false, now);
         owned.end_read(ticket, Some(known(7, "old")));
         assert_eq!(value(&mut owned, "k"), None);
-        // An ownership of later is another one.
+        // An old event does not affect a later ownership.
         acquire(&mut owned, "k", 9);
         owned.lose(&key, 8, false, now);
         assert!(value(&mut owned, "k").is_some());
         owned.lose(&key, 10, true, now);
         assert_eq!(value(&mut owned, "k"), None);
-        assert!(owned.begin_read(&key, now).is_none(), "it is left to whoever wanted it");
+        assert!(owned.begin_read(&key, now).is_none(), "a revoked key must not be reacquired during the backoff");
         assert!(owned.begin_read(&key, now + BACKOFF).is_some());
         assert!(owned.reading.len() == 1);
     }
@@ -339,7 +337,7 @@ mod tests {
         let first = owned.begin_write(std::slice::from_ref(&key), &[]);
         assert_eq!(value(&mut owned, "k"), None);
         let second = owned.begin_write(std::slice::from_ref(&key), &[]);
-        // Which of the two was done last is not known here.
+        // The cache does not know which of the two writes was applied last.
         owned.end_write(second, Some((&key, known(7, "second"))));
         assert_eq!(value(&mut owned, "k"), None);
         owned.end_write(first, Some((&key, known(6, "first"))));
@@ -374,7 +372,7 @@ mod tests {
         let leaving = owned.doubt(write);
         assert_eq!(leaving, [Leaving { key: key.clone(), revision: 5 }]);
         assert!(owned.begin_read(&key, now).is_none());
-        assert_eq!(owned.revision(&key), 5, "writes are guarded still");
+        assert_eq!(owned.revision(&key), 5, "writes must stay guarded until the release completes");
         owned.left(&leaving[0]);
         assert_eq!(owned.revision(&key), 0);
         acquire(&mut owned, "k", 9);
@@ -407,7 +405,7 @@ mod tests {
         let leaving = acquire(&mut owned, "d", 4);
         assert_eq!(leaving, [Leaving { key: "b".into(), revision: 2 }]);
         owned.left(&leaving[0]);
-        // A value too large for all of it goes at once.
+        // A value larger than the whole cache is evicted immediately.
         let ticket = owned.begin_read(&"e".into(), Instant::now()).unwrap();
         let mut large = known(5, "");
         large.kv.as_mut().unwrap().value = vec![0; 2000].into();

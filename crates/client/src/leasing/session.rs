@@ -1,4 +1,4 @@
-//! The session of a leasing client: the lease that its leasing keys hang on, and the watch that tells who wants one back.
+//! A leasing client's session: the lease attached to its leasing keys, and the watch that delivers revocations.
 
 use super::Shared;
 use super::owned::Leaving;
@@ -15,22 +15,22 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant};
 
-/// Between attempts to have a session, or to give a key back.
+/// Delay between attempts to create a session or to release a key.
 const RETRY: Duration = Duration::from_millis(250);
-/// Keys that are given back at once.
+/// Maximum number of revoked keys released concurrently.
 const LEAVING_MAX: usize = 64;
 
-/// A lease, and until when it surely lives.
+/// A session lease and the earliest time at which it can expire.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Session {
     pub lease: i64,
     pub lives_until: Instant,
 }
 
-/// Makes a lease and a watch from behind its making, which sees all that happens to leasing keys of this session.
+/// Grants a lease and watches the leasing keys from the next revision, so that no change to this session's keys is missed.
 pub(super) async fn open(shared: &Shared) -> Result<(Session, Watch), Error> {
     let ttl = session_ttl(shared.ttl);
-    // The server counts from later on.
+    // This is a safe lower bound, because the server starts the TTL later.
     let lives_until = Instant::now() + Duration::from_secs(ttl.unsigned_abs());
     let granted = shared.client.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 }).await?;
     let revision = granted.header.as_ref().map_or(0, |header| header.revision);
@@ -40,7 +40,7 @@ pub(super) async fn open(shared: &Shared) -> Result<(Session, Watch), Error> {
     Ok((Session { lease: granted.id, lives_until }, shared.client.watch(request)))
 }
 
-/// Has a session for ever, another one whenever one is lost.
+/// Maintains a session forever, creating a new one whenever the current one is lost.
 pub(super) async fn keep(shared: Arc<Shared>, first: (Session, Watch)) {
     let mut next = Some(first);
     loop {
@@ -49,7 +49,7 @@ pub(super) async fn keep(shared: Arc<Shared>, first: (Session, Watch)) {
             live(&shared, session, watch).await;
             *shared.session.lock() = None;
             shared.owned.lock().clear();
-            // Where the lease is gone this says so; where it can't be reached it ends by itself.
+            // Ignore errors: the lease is either already gone or will expire.
             let revoke = pb::LeaseRevokeRequest { id: session.lease };
             drop(shared.client.with_timeout(RETRY).lease_revoke(revoke).await);
         }
@@ -58,7 +58,7 @@ pub(super) async fn keep(shared: Arc<Shared>, first: (Session, Watch)) {
     }
 }
 
-/// Until the lease or the watch ends, or the lease is found to be gone.
+/// Runs a session until its lease or its watch ends, or a request finds that the lease is gone.
 async fn live(shared: &Arc<Shared>, session: Session, watch: Watch) {
     let mut parts = JoinSet::new();
     parts.spawn(renew(shared.clone(), session));
@@ -78,7 +78,7 @@ async fn renew(shared: Arc<Shared>, session: Session) {
     }
 }
 
-/// Gives keys back as they are wanted. A watch that ends has missed something.
+/// Releases keys as they are revoked. Returns when the watch ends, because revocations may have been missed.
 async fn follow(shared: Arc<Shared>, lease: i64, mut watch: Watch) {
     let room = Arc::new(Semaphore::new(LEAVING_MAX));
     let mut leavings = JoinSet::new();
@@ -87,7 +87,7 @@ async fn follow(shared: Arc<Shared>, lease: i64, mut watch: Watch) {
             return;
         }
         for leaving in response.events.iter().filter_map(|event| taken(&shared, lease, event)) {
-            let permit = room.clone().acquire_owned().await.expect("nobody closes it");
+            let permit = room.clone().acquire_owned().await.expect("semaphore is never closed");
             let shared = shared.clone();
             leavings.spawn(async move {
                 give_back(&shared, &leaving).await;
@@ -98,7 +98,7 @@ async fn follow(shared: Arc<Shared>, lease: i64, mut watch: Watch) {
     }
 }
 
-/// Notes that a leasing key is wanted or gone. Answers what is to be given back.
+/// Invalidates the cache entry if the event revokes or deletes a leasing key. Returns the key to release, if any.
 fn taken(shared: &Shared, lease: i64, event: &Event) -> Option<Leaving> {
     let kv = event.kv.as_ref()?;
     let key = shared.names.key_of(&kv.key)?;
@@ -111,11 +111,11 @@ fn taken(shared: &Shared, lease: i64, event: &Event) -> Option<Leaving> {
         return None;
     }
     shared.owned.lock().lose(&key, revision, true, Instant::now());
-    // Ours was created before it was wanted.
+    // This client's leasing key was created before the revocation.
     Some(Leaving { key, revision: revision - 1 })
 }
 
-/// Deletes a leasing key, unless it is a later one. Whether it was ours or is gone by now makes no difference.
+/// Deletes a leasing key unless it belongs to a later ownership. It is harmless if the key is already gone.
 pub(super) async fn give_back(shared: &Shared, leaving: &Leaving) {
     let key = shared.names.leasing_key(&leaving.key);
     let compare = vec![created_before(&key, leaving.revision + 1)];

@@ -1,4 +1,4 @@
-//! Writes below the guard, and transactions: those that only look at what is owned ask nobody.
+//! Guarded writes and transactions of the leasing client. Transactions that only read cached keys are evaluated locally.
 
 use super::owned::{Known, Owned};
 use super::{Leasing, Writing, answer, is_kept};
@@ -11,7 +11,7 @@ use pb::request_op::Request as Op;
 use pb::response_op::Response as Done;
 use std::cmp::Ordering;
 
-/// Keys, and ranges of keys, that requests may write.
+/// The keys and key ranges that a request may write.
 #[derive(Debug, Default)]
 pub(super) struct Written {
     pub keys: Vec<Bytes>,
@@ -55,10 +55,10 @@ impl Written {
 type Responses = (Option<pb::ResponseHeader>, Vec<pb::ResponseOp>);
 
 impl Leasing {
-    /// Compares, then does one list of requests or the other. One that reads only, and only what is owned, asks nobody.
+    /// Executes a transaction. One that only reads cached keys does not contact the server.
     ///
     /// # Errors
-    /// The server's, or that the deadline passed, be it while another owner has a key.
+    /// Fails if the server returns an error or the deadline expires, possibly while waiting for another owner to release a key.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse, Error> {
         if let Some(response) = self.evaluated(&request) {
             return Ok(response);
@@ -80,7 +80,7 @@ impl Leasing {
         evaluate(&mut owned, request)
     }
 
-    /// Has requests done, once nobody else owns what they write. `reads`: the key that the second one reads.
+    /// Executes `requests` once no other client owns a key that they write. `read_key` is the key that the second request reads back for the cache.
     pub(super) async fn write(
         &self,
         written: &Written,
@@ -107,13 +107,13 @@ impl Leasing {
         }
     }
 
-    /// A read of who owns a key.
+    /// Returns an operation that reads the leasing key of `key`.
     fn owner_of(&self, key: &Bytes) -> pb::RequestOp {
         let key = self.shared.names.leasing_key(key);
         op(Op::RequestRange(pb::RangeRequest { key, ..Default::default() }))
     }
 
-    /// Has owners give their keys back, those that the failed transaction has read.
+    /// Revokes the leasing keys that the failure branch of a guarded write returned.
     async fn ask_owners(&self, done: pb::TxnResponse) -> Result<(), Error> {
         for response in done.responses {
             if let Some(Done::ResponseRange(range)) = response.response {
@@ -123,8 +123,7 @@ impl Leasing {
         Ok(())
     }
 
-    /// Has others give their keys back, and ourselves those that we don't know to be ours. Answers the newest leasing key's
-    /// revision of those that stay.
+    /// Revokes every leasing key in `range` that the cache does not record as owned by this client. Returns the highest create revision of the remaining leasing keys.
     async fn ask_all_back(&self, range: &pb::RangeResponse) -> Result<i64, Error> {
         let mut newest = 0;
         for kv in &range.kvs {
@@ -138,7 +137,7 @@ impl Leasing {
         Ok(newest)
     }
 
-    /// Has others give all keys of a range back. Answers the guard that nobody owns one newly.
+    /// Revokes other clients' ownerships in a range. Returns a comparison that fails if a key in the range gets a new owner.
     async fn guard_range(&self, key: &Bytes, end: &Bytes) -> Result<pb::Compare, Error> {
         let (first, end) = self.shared.names.range(key, end);
         let (key, range_end) = (first.clone(), end.clone());
@@ -148,13 +147,13 @@ impl Leasing {
     }
 }
 
-/// What the second request has read.
+/// Returns the value read by the second operation of a transaction.
 fn second(done: &pb::TxnResponse) -> Option<Known> {
     let Some(Done::ResponseRange(range)) = done.responses.get(1)?.response.as_ref() else { return None };
     Some(Known { header: done.header?, kv: range.kvs.first().cloned() })
 }
 
-/// The answer to a transaction that only looks at what is known; `None`: the server has to be asked.
+/// Evaluates a read-only transaction against the cache. Returns `None` if it must be sent to the server.
 fn evaluate(owned: &mut Owned, request: &pb::TxnRequest) -> Option<pb::TxnResponse> {
     let mut header = pb::ResponseHeader::default();
     let mut newest = |known: &Known| {
@@ -180,20 +179,20 @@ fn evaluate(owned: &mut Owned, request: &pb::TxnRequest) -> Option<pb::TxnRespon
         }
         let known = owned.known(&get.key)?;
         newest(known);
-        // As in etcd, answers within a transaction have no header of their own.
+        // As in etcd, responses nested in a transaction have no header of their own.
         let range = pb::RangeResponse { header: None, ..answer(known, get) };
         responses.push(pb::ResponseOp { response: Some(Done::ResponseRange(range)) });
     }
-    // One that looks at nothing has no revision to tell.
+    // A transaction that reads no key has no revision to report, so it goes to the server.
     (header.revision > 0).then_some(pb::TxnResponse { header: Some(header), succeeded, responses })
 }
 
-/// Whether a comparison holds, by the rules of etcd's `applyCompare`; `None`: it is of a kind that only the server knows.
+/// Evaluates a comparison as etcd's `applyCompare` does. Returns `None` for an unknown target or operator.
 fn holds(known: &Known, compare: &pb::Compare) -> Option<bool> {
     let kv = known.kv.as_ref();
     let number = |of: fn(&api::pb::mvccpb::KeyValue) -> i64, with: &i64| kv.map_or(0, of).cmp(with);
     let order = match compare.target_union.as_ref()? {
-        // A key that is not there has no value, not even an empty one.
+        // A value comparison on a missing key always fails, even against the empty value.
         TargetUnion::Value(value) => match kv {
             Some(kv) => kv.value.as_ref().cmp(value.as_ref()),
             None => return Some(false),
@@ -247,7 +246,7 @@ mod tests {
         assert_eq!(done.header.unwrap().revision, 7);
         assert_eq!(done.responses.len(), 2);
         let other = pb::TxnRequest { compare: vec![modified_is(&"a".into(), 4)], ..txn.clone() };
-        assert!(evaluate(&mut knowing(), &other).is_none(), "the branch taken reads what is not known");
+        assert!(evaluate(&mut knowing(), &other).is_none(), "the chosen branch reads an uncached key");
         let put = op(Op::RequestPut(pb::PutRequest { key: "a".into(), ..Default::default() }));
         let writes = pb::TxnRequest { success: vec![get("a"), put], ..txn.clone() };
         assert!(evaluate(&mut knowing(), &writes).is_none());
@@ -267,7 +266,7 @@ mod tests {
             (value("a", CompareResult::Equal, "v"), true),
             (value("a", CompareResult::Less, "w"), true),
             (value("a", CompareResult::Greater, "v"), false),
-            // etcd: a key that is not there is not even different.
+            // As in etcd, even `NotEqual` fails on the value of a missing key.
             (value("none", CompareResult::NotEqual, "v"), false),
             (created_is(&"none".into(), 0), true),
             (modified_is(&"a".into(), 0), false),

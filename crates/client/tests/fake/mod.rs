@@ -1,4 +1,4 @@
-//! A server of gRPC that does with each call what a test says, at moments that no real one can be brought to.
+//! A scripted gRPC server that injects failures at points that a real server cannot be made to hit.
 
 #![allow(dead_code, reason = "each test file uses a part of it")]
 
@@ -12,24 +12,24 @@ use std::sync::{Arc, Mutex};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 
-/// What is done with a call.
+/// How the fake server handles a call.
 pub enum Act {
     /// Sends messages, then a status.
     Answer(Vec<Bytes>, Code),
-    /// Sends messages, and then nothing.
+    /// Sends messages, then leaves the stream open.
     Begin(Vec<Bytes>),
-    /// Refuses with a row of etcd's table.
+    /// Rejects the call with a standard etcd error.
     Refuse(api::Error),
-    /// Says nothing, ever.
+    /// Never responds.
     Hold,
-    /// Says nothing, and takes no more calls over this connection.
+    /// Never responds, and sends GOAWAY so that the connection accepts no more calls.
     GoAway,
-    /// Ends the connection.
+    /// Closes the connection.
     Vanish,
 }
 
 impl Act {
-    /// One message, and status OK.
+    /// Responds with one message and status OK.
     pub fn message(message: &impl Message) -> Act {
         Act::Answer(vec![message.encode_to_vec().into()], Code::Ok)
     }
@@ -38,7 +38,7 @@ impl Act {
 /// A call's path and its first message.
 pub type Call = (String, Bytes);
 
-/// The server, which ends with its runtime.
+/// A fake gRPC server that runs until its runtime shuts down.
 pub struct Fake {
     pub address: String,
     calls: Arc<Mutex<Vec<Call>>>,
@@ -46,10 +46,10 @@ pub struct Fake {
 }
 
 impl Fake {
-    /// `act` is told what is asked, and how many calls came before.
+    /// Starts the server. `handler` receives each call and the number of calls before it.
     pub async fn start(act: impl Fn(&Call, usize) -> Act + Clone + Send + 'static) -> Fake {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("loopback is there");
-        let address = listener.local_addr().expect("it is bound").to_string();
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind to loopback");
+        let address = listener.local_addr().expect("listener is bound").to_string();
         let (calls, called) = (Arc::default(), Arc::new(Notify::new()));
         let fake = Fake { address, calls, called };
         let (calls, called) = (fake.calls.clone(), fake.called.clone());
@@ -61,18 +61,18 @@ impl Fake {
         fake
     }
 
-    /// A client of this server alone.
+    /// Returns a client whose only endpoint is this server.
     pub async fn client(&self) -> Client {
         let config = Config { endpoints: vec![self.address.clone()], ..Config::default() };
-        Client::connect(config).await.expect("nothing is asked yet")
+        Client::connect(config).await.expect("create client")
     }
 
-    /// What was asked so far.
+    /// Returns the calls received so far.
     pub fn calls(&self) -> Vec<Call> {
-        self.calls.lock().expect("nobody panics here").clone()
+        self.calls.lock().expect("lock is not poisoned").clone()
     }
 
-    /// How often a method was asked.
+    /// Returns the number of calls to `method`.
     pub fn count(&self, method: &str) -> usize {
         self.calls().iter().filter(|(path, _)| path.ends_with(method)).count()
     }
@@ -95,19 +95,19 @@ async fn serve(
     calls: Arc<Mutex<Vec<Call>>>,
     called: Arc<Notify>,
 ) {
-    // Who is not answered must not be let go.
+    // Keep the handles of unfinished calls, because dropping one resets its stream.
     let (mut held, mut begun) = (Vec::new(), Vec::new());
     let Ok(mut connection) = h2::server::handshake(stream).await else { return };
     while let Some(Ok((request, mut respond))) = connection.accept().await {
         let path = request.uri().path().to_owned();
         let message = tokio::select! {
             message = first_message(request) => message,
-            // The connection is read on meanwhile; nobody asks two things at once here.
+            // Keep driving the connection while reading the body. Calls are handled one at a time.
             _ = std::future::poll_fn(|cx| connection.poll_closed(cx)) => return,
         };
         let call = (path, message);
         let before = {
-            let mut calls = calls.lock().expect("nobody panics here");
+            let mut calls = calls.lock().expect("lock is not poisoned");
             calls.push(call.clone());
             calls.len() - 1
         };
@@ -131,7 +131,7 @@ async fn first_message(request: Request<h2::RecvStream>) -> Bytes {
     let mut message = Vec::new();
     while let Some(Ok(part)) = body.data().await {
         message.extend_from_slice(&part);
-        // A byte that says whether it is compressed, and four of length.
+        // A gRPC frame starts with a compression flag byte and a four-byte length.
         if let Some(length) = message.get(1..5) {
             let length = u32::from_be_bytes(length.try_into().expect("four bytes")) as usize;
             if message.len() >= 5 + length {
@@ -142,7 +142,7 @@ async fn first_message(request: Request<h2::RecvStream>) -> Bytes {
     Bytes::new()
 }
 
-/// `None`: whoever has gone does not want to know.
+/// Sends the response headers and `messages`. Returns `None` if the client has disconnected.
 fn begin(respond: &mut SendResponse<Bytes>, messages: Vec<Bytes>) -> Option<SendStream<Bytes>> {
     let response = Response::builder().header("content-type", "application/grpc").body(()).expect("a response");
     let mut body = respond.send_response(response, false).ok()?;
@@ -160,7 +160,7 @@ fn answer(respond: &mut SendResponse<Bytes>, messages: Vec<Bytes>, code: Code) {
     drop(body.send_trailers(trailers));
 }
 
-/// With the status in the place of headers, as servers do that have nothing else to say.
+/// Sends an error as a trailers-only response, as real servers do.
 fn refuse(respond: &mut SendResponse<Bytes>, row: &api::Error) {
     let response = Response::builder()
         .header("content-type", "application/grpc")

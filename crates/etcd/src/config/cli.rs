@@ -1,8 +1,6 @@
-//! From the command line and the environment to a [`Config`], by Go's rules for flags and etcd's for precedence.
+//! Builds a [`Config`] from the command line and the environment, with Go's flag syntax and etcd's precedence rules.
 //!
-//! Flags are parsed first and may end the matter (`--version`, `--help`, an unknown flag). Then a config file, if one
-//! is named, alone decides; otherwise a flag beats its variable's default, and a flag **and** its variable together
-//! are refused.
+//! Flags are parsed first, and `--version`, `--help` or an unknown flag returns early. If a configuration file is given, it replaces flags and environment variables. Otherwise each setting comes from its flag or its environment variable. Setting both is an error.
 
 use super::removed::{REMOVED, Removed, Sources, not_applied};
 use super::table::{Config, FLAGS, Flag, IGNORED};
@@ -17,12 +15,12 @@ const V2_DEPRECATION: &str = "--v2-deprecation is deprecated and scheduled for r
                               enforced, ignoring user input.";
 const MAX_SNAPSHOTS: &str = "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.";
 
-/// What the arguments ask for.
+/// The action that the command line selects.
 #[derive(Debug)]
 pub enum Asked {
     Version,
     Help,
-    /// A flag is wrong: text for stderr, exit code 2.
+    /// Invalid command line. The message goes to stderr and the exit code is 2.
     Misuse(String),
     Run(Box<Loaded>),
 }
@@ -31,31 +29,31 @@ pub enum Asked {
 #[derive(Debug)]
 pub struct Loaded {
     pub config: Config,
-    /// What is to be logged once the log is set up.
+    /// Records to log once the logger is initialized.
     pub notes: Vec<Note>,
-    /// Why the member must not start, if something was wrong.
+    /// The error that prevents startup, if any.
     pub failure: Option<Failure>,
 }
 
-/// Why loading failed. All but the last exit with code 1.
+/// An error from loading the configuration. The exit code is 1, except for `Usage`.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Failure {
-    /// Logged as `failed to verify flags`.
+    /// An invalid setting, logged as `failed to verify flags`.
     Verify(String),
-    /// Logged as fatal, with the variable's name.
+    /// A flag and its environment variable are both set. Logged at fatal level with the variable's name.
     Conflict { variable: String },
-    /// Printed to stderr as it is (a bad URL list in a file).
+    /// An error that is printed to stderr verbatim, such as an invalid URL list in the configuration file.
     Print(String),
-    /// Printed to stderr with the usage; the exit code is 2.
+    /// An error that is printed to stderr with the usage text. The exit code is 2.
     Misuse(String),
 }
 
 impl Failure {
-    /// The message of a conflict.
+    /// Log message for a flag that is set together with its environment variable.
     pub const CONFLICT: &str = CONFLICT;
 }
 
-/// The flags of a command line, in order, before any of them is looked at twice.
+/// The parsed command line, before the environment and the configuration file are applied.
 struct CommandLine {
     config: Config,
     given: BTreeSet<&'static str>,
@@ -67,7 +65,7 @@ struct CommandLine {
     rest: Vec<String>,
 }
 
-/// Reads arguments (without the program's name) and environment.
+/// Loads the configuration from the arguments (without the program name) and the environment.
 pub fn load(args: &[String], env: &[(String, String)]) -> Asked {
     let line = match parse_args(args) {
         Ok(line) => line,
@@ -217,7 +215,7 @@ fn text_value<'a>(
     }
 }
 
-/// The environment variable of a flag.
+/// Returns the name of the environment variable for a flag.
 pub fn variable_of(flag: &str) -> String {
     format!("ETCD_{}", flag.to_ascii_uppercase().replace('-', "_"))
 }
@@ -253,7 +251,7 @@ fn from_flags_and_env(
             "v2 proxy is deprecated, and --discovery-fallback can't be configured as \"proxy\"".into(),
         ));
     }
-    // As Go, by their values: a variable that is empty asks for nothing.
+    // Like Go etcd, check the values, so that an empty variable does not enable discovery.
     let discovers = !config.discovery_srv.is_empty()
         || !config.discovery_srv_name.is_empty()
         || !config.discovery_endpoints.is_empty();
@@ -261,14 +259,14 @@ fn from_flags_and_env(
         config.initial_cluster.clear();
     }
     if used.contains("listen-client-urls") && !used.contains("advertise-client-urls") {
-        // Validation tells it.
+        // `validate` reports the missing `--advertise-client-urls`.
         config.advertise_client_urls.clear();
     }
     defaults::fill(config, notes);
     Ok(())
 }
 
-/// Flag and key have the same name.
+/// Warns about deprecated settings. Their flags and file keys have the same names, so `is_given` may check either.
 fn tell_of_deprecated(config: &Config, is_given: impl Fn(&str) -> bool, notes: &mut Vec<Note>) {
     for (name, text) in [("max-snapshots", MAX_SNAPSHOTS), ("v2-deprecation", V2_DEPRECATION)] {
         if is_given(name) {
@@ -282,7 +280,7 @@ fn tell_of_deprecated(config: &Config, is_given: impl Fn(&str) -> bool, notes: &
     }
 }
 
-/// Members that gave one another less time would part for each hiccup.
+/// Raises the peer connection timeouts to their minimum, because shorter ones would drop connections on every brief stall.
 fn raise_timeouts(config: &mut Config, notes: &mut Vec<Note>) {
     let timeouts =
         [("raft-read-timeout", &mut config.raft_read_timeout), ("raft-write-timeout", &mut config.raft_write_timeout)];
@@ -313,7 +311,7 @@ fn from_env(
         }
         used.insert(flag.name);
         match flag.set(config, value) {
-            // As in etcd, the last bad variable is the one that is told.
+            // Like Go etcd, report the last invalid variable.
             Err(why) => failure = Some(format!("invalid value {} for {variable}: {why}", quote(value))),
             Ok(()) => {
                 let shown = rpc::shown(flag.name, value);
@@ -346,7 +344,7 @@ fn check_env(
             notes.push(note.text("key", name).text("value", value));
         } else {
             let note = Note::new(Level::Warn, "unrecognized environment variable");
-            // Its value may be a secret of somebody else's: images set ETCD_ROOT_PASSWORD.
+            // Do not log the value, which may be a secret: some container images set `ETCD_ROOT_PASSWORD`.
             notes.push(note.text("environment-variable", name));
         }
     }
@@ -368,7 +366,7 @@ fn from_file(config: &mut Config, path: &str, notes: &mut Vec<Note>) -> Result<(
     let text = "loaded server configuration, other configuration command line flags and environment variables will be \
                 ignored if provided";
     notes.push(Note::new(Level::Info, text).text("path", path));
-    // As in Go, the flags of these two timeouts apply beside a file.
+    // As in Go etcd, these two timeout flags apply even when a configuration file is used.
     let (read, write) = (config.raft_read_timeout, config.raft_write_timeout);
     *config = Config { raft_read_timeout: read, raft_write_timeout: write, ..Config::default() };
     let bytes = std::fs::read_to_string(path).map_err(|e| {

@@ -16,7 +16,7 @@ const SNAPSHOT_CATCHUP_ENTRIES: u64 = 5_000;
 /// both are limited to 512 MiB. Go members have the same limit on peer messages.
 const REQUEST_BYTES_MAX: u64 = 511 << 20;
 
-/// Fills in what follows from the rest: addresses when listening everywhere, the one-member cluster of a name.
+/// Fills in defaults that depend on other settings, such as the advertised URLs when listening on 0.0.0.0 and the single-member initial cluster.
 pub fn fill(config: &mut Config, notes: &mut Vec<Note>) {
     if config.warning_unary_request_duration.is_zero() {
         config.warning_unary_request_duration = WARNING_UNARY;
@@ -83,17 +83,17 @@ fn advertise(config: &mut Config, host: &str, notes: &mut Vec<Note>) {
     notes.push(Note::new(Level::Info, "detected default host for advertise").text("host", host));
 }
 
-/// The advertised URL with the host's address and the port that is listened on.
+/// Returns the advertised URL with `host` as its host and the port of the listen URL.
 fn rehost(advertised: &Url, host: &str, listened: &Url) -> Url {
     let mut url = advertised.clone();
     url.port = listened.port;
     url.with_host(host)
 }
 
-/// The address from which packets leave by the default route. Connecting a datagram socket sends nothing.
+/// Returns the source address of the default route. Connecting a UDP socket sends no packets.
 fn default_host() -> Option<IpAddr> {
     let socket = UdpSocket::bind("0.0.0.0:0").ok()?;
-    // An address of the range reserved for documentation: only the route to it is looked up.
+    // This address is reserved for documentation. It is used only for the route lookup.
     socket.connect("192.0.2.1:9").ok()?;
     let ip = socket.local_addr().ok()?.ip();
     (!ip.is_unspecified()).then_some(ip)

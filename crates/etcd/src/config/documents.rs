@@ -1,5 +1,5 @@
-//! What is written about settings, from their table: the reference, the sample of a config file, the manual page.
-//! `cargo run -p xtask -- docs` writes them; a test sees to it that they are as fresh as the table.
+//! Generates the configuration reference, the sample configuration file and the man page from the flag table.
+//! `cargo run -p xtask -- docs` writes them, and a test checks that they are up to date.
 
 use super::gates;
 use super::gates::GATES;
@@ -8,14 +8,14 @@ use super::table::{FLAGS, Flag, Section, Slot};
 use super::variable_of;
 use std::fmt::Write as _;
 
-/// Path in the repository, and what belongs there.
+/// A generated file: its path in the repository and the function that renders it.
 pub type Document = (&'static str, fn() -> String);
 
-/// All documents.
+/// All files generated from the flag table.
 pub const DOCUMENTS: [Document; 3] =
     [("docs/configuration.md", reference), ("docs/etcd.conf.yml.sample", sample), ("docs/man/etcd.1", manual)];
 
-/// Writing to a String can't fail.
+/// Appends a line to a `String`, which cannot fail.
 macro_rules! put {
     ($out:ident, $($text:tt)*) => { let _ = writeln!($out, $($text)*); };
 }
@@ -28,7 +28,7 @@ fn cell(text: &str) -> String {
     if text.is_empty() { String::new() } else { format!("`{}`", text.replace('|', "\\|")) }
 }
 
-/// `docs/configuration.md`.
+/// Renders `docs/configuration.md`.
 fn reference() -> String {
     let mut out = String::new();
     put!(out, "# Configuration\n");
@@ -36,27 +36,27 @@ fn reference() -> String {
         out,
         "Generated from `crates/etcd/src/config/table.rs` by `cargo run -p xtask -- docs`: change the table, not this page.\n"
     );
-    put!(out, "Every setting is a flag, a variable and a key of the config file (`--config-file`, YAML or JSON).\n");
+    put!(out, "Settings can be given as flags, as environment variables or in a configuration file (`--config-file`, YAML or JSON).\n");
     put!(
         out,
         "* With a config file, flags and variables are ignored with a warning, except the flags of the two raft timeouts."
     );
-    put!(out, "* Otherwise a flag or its variable; both together are refused. An empty variable counts as not given.");
+    put!(out, "* Otherwise, set either a flag or its variable. Setting both is an error. An empty variable is treated as unset.");
     put!(out, "* Durations use Go's syntax (`300ms`, `1h2m`). In the file they may also be whole nanoseconds.");
-    put!(out, "* Keys match in any case, and the last of repeated keys wins. See [unknown keys](#unknown-keys).");
+    put!(out, "* Keys are case-insensitive. If a key is repeated, the last value wins. See [unknown keys](#unknown-keys).");
     put!(
         out,
-        "* `ETCD_UNSUPPORTED_ARCH=ARCH` has to be set where etcd is not supported: other processors than amd64, arm64, ppc64le and s390x."
+        "* `ETCD_UNSUPPORTED_ARCH=ARCH` is required on architectures other than amd64, arm64, ppc64le and s390x."
     );
     put!(
         out,
-        "* `ETCD_VERIFY=all` has invariants checked at the start and at the end that production does not pay for: `storage_wal` the files alone, `assert` the state alone."
+        "* `ETCD_VERIFY=all` enables expensive invariant checks at startup and shutdown. `storage_wal` checks only the files, and `assert` only the state."
     );
-    put!(out, "* What is wrong is told before anything is touched: code 2 for the command line, 1 for all else.\n");
-    put!(out, "Which test sees the effect of which setting stands in `tests/testdata/configuration/settings.txt`.");
+    put!(out, "* Invalid settings are reported before any data is modified. The exit code is 2 for command-line syntax errors and 1 otherwise.\n");
+    put!(out, "`tests/testdata/configuration/settings.txt` lists the test that covers each setting.");
     for (section, heading) in Section::ALL {
         put!(out, "\n## {heading}\n");
-        put!(out, "| flag | default | variable | key of the file | |");
+        put!(out, "| flag | default | variable | file key | description |");
         put!(out, "|---|---|---|---|---|");
         for flag in of(*section) {
             let (name, variable) = match flag.name {
@@ -70,7 +70,7 @@ fn reference() -> String {
     put!(out, "\n## Feature gates\n");
     put!(
         out,
-        "`--feature-gates=Name=true,Other=false`. `AllAlpha` and `AllBeta` are for all of a stage; what is said of a gate itself wins.\n"
+        "Set gates with `--feature-gates=Name=true,Other=false`. `AllAlpha` and `AllBeta` set all gates of a stage, except those set by name.\n"
     );
     put!(out, "| gate | default | stage |\n|---|---|---|");
     for (_, name, stage, default) in GATES {
@@ -111,13 +111,13 @@ A flag that turns on a removed feature, such
 as `--enable-v2=true`, is an error; the same variable or key is ignored with a warning.
 ";
 
-/// A default as the file has it.
+/// Formats a flag's default as a YAML value.
 fn in_file(flag: &Flag) -> String {
     let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
     match flag.slot {
         Slot::Bool(_) | Slot::Uint(_) | Slot::Uint32(_) | Slot::Int(_) => flag.default.to_owned(),
         Slot::Duration(_) | Slot::Nanoseconds(_) => {
-            go::parse_duration(flag.default).expect("a test sets every default of the table").to_string()
+            go::parse_duration(flag.default).expect("a test checks that every default parses").to_string()
         }
         Slot::List(_) => "[]".into(),
         Slot::Set(_) if flag.key == "log-outputs" => format!("[{}]", flag.default),
@@ -125,8 +125,7 @@ fn in_file(flag: &Flag) -> String {
     }
 }
 
-/// Settings that a file may hold, in the table's order, but what belongs to a group stands where its first one does: of
-/// two groups of a name only the last would count.
+/// Returns the section's settings that have a file key, in table order but with the keys of each nested mapping adjacent. A mapping must be written only once, because a repeated one replaces the earlier one.
 fn grouped(section: Section) -> Vec<&'static Flag> {
     let flags: Vec<&Flag> = of(section).filter(|flag| !flag.key.is_empty()).collect();
     let first =
@@ -140,18 +139,18 @@ fn grouped(section: Section) -> Vec<&'static Flag> {
     sorted
 }
 
-/// `docs/etcd.conf.yml.sample`: all defaults, so that a copy of it changes nothing.
+/// Renders `docs/etcd.conf.yml.sample`, in which every key has its default value.
 fn sample() -> String {
     let mut out = String::new();
-    put!(out, "# A config file for etcd --config-file=PATH: every key with its default.");
-    put!(out, "# With it, flags and ETCD_* variables are ignored. Durations are whole nanoseconds.");
+    put!(out, "# Sample configuration file for etcd --config-file=PATH. Every key has its default value.");
+    put!(out, "# Flags and ETCD_* variables are ignored when a file is used. Durations are in nanoseconds.");
     put!(out, "# Generated by cargo run -p xtask -- docs.");
     for (section, heading) in Section::ALL {
         put!(out, "\n# ---- {heading}");
         let mut groups: Vec<&str> = Vec::new();
         for flag in grouped(*section) {
             let keys: Vec<&str> = flag.key.split('.').collect();
-            let (key, above) = keys.split_last().expect("a key has a part");
+            let (key, above) = keys.split_last().expect("split yields at least one item");
             for (depth, group) in above.iter().enumerate() {
                 if groups.get(depth) != Some(group) {
                     groups.truncate(depth);
@@ -172,7 +171,7 @@ fn sample() -> String {
     out
 }
 
-/// `etcd.1`.
+/// Renders the man page `etcd.1`.
 fn manual() -> String {
     let mut out = String::new();
     put!(out, ".\\\" Generated by cargo run -p xtask -- docs.");
@@ -184,21 +183,21 @@ fn manual() -> String {
         out,
         "{}",
         roff(
-            "A member of an etcd cluster: it keeps keys and values, agrees with its peers on every change by Raft, and serves clients by gRPC and HTTP."
+            "Runs a member of an etcd cluster. It stores keys and values, replicates every change with Raft, and serves clients over gRPC and HTTP."
         )
     );
     put!(
         out,
         "{}",
         roff(
-            "Settings come from flags, from variables, or from a config file alone. A flag together with its variable is refused."
+            "Settings come either from flags and environment variables or from a configuration file. Setting both a flag and its variable is an error."
         )
     );
     put!(out, ".SH OPTIONS");
     put!(
         out,
         ".TP\n\\fB\\-\\-config\\-file\\fR \\fIPATH\\fR\n{}",
-        roff("A config file, YAML or JSON. With it, other flags and variables are ignored.")
+        roff("Path to the server configuration file (YAML or JSON). If set, other flags and environment variables are ignored.")
     );
     put!(out, ".TP\n\\fB\\-\\-version\\fR\nPrint the version and exit.");
     for (section, heading) in Section::ALL {
@@ -218,38 +217,38 @@ fn manual() -> String {
         out,
         "{}",
         roff(
-            "Each flag has a variable: ETCD_ and its name in capitals, with _ for -, such as ETCD_LISTEN_CLIENT_URLS. An empty one counts as not given."
+            "Each flag has an environment variable: ETCD_ followed by the flag name in upper case with underscores, such as ETCD_LISTEN_CLIENT_URLS. An empty variable is treated as unset."
         )
     );
     put!(
         out,
         ".TP\n.B ETCD_UNSUPPORTED_ARCH\n{}",
-        roff("Names the processor where etcd is not supported; without it etcd refuses to run there.")
+        roff("Set to the name of the CPU architecture to run etcd on an unsupported architecture.")
     );
     put!(
         out,
         ".TP\n.B ETCD_VERIFY\n{}",
         roff(
-            "With all, storage_wal or assert: invariants of files and state are checked at the start and at the end; a member whose data breaks one ends with an error."
+            "Set to all, storage_wal or assert to verify the invariants of files and state at startup and shutdown. The member exits with an error if one is violated."
         )
     );
-    put!(out, ".TP\n.B NOTIFY_SOCKET\n{}", roff("systemd is told there that the member serves."));
+    put!(out, ".TP\n.B NOTIFY_SOCKET\n{}", roff("Socket on which to notify systemd that the member is ready."));
     put!(out, ".SH EXIT STATUS");
     put!(
         out,
         ".TP\n0\n{}",
         roff(
-            "After --version and --help, when the member was removed from its cluster, and after a signal as the first process of a container."
+            "--version or --help was given, the member was removed from its cluster, or it was stopped by a signal while running as PID 1."
         )
     );
-    put!(out, ".TP\n1\n{}", roff("Settings, files or addresses are no good, or the disk failed."));
-    put!(out, ".TP\n2\n{}", roff("The command line can't be read."));
-    put!(out, "{}", roff("After SIGINT and SIGTERM a leader hands over, and the process ends by that signal."));
+    put!(out, ".TP\n1\n{}", roff("A setting, file or address is invalid, or a disk operation failed."));
+    put!(out, ".TP\n2\n{}", roff("The command line could not be parsed."));
+    put!(out, "{}", roff("On SIGINT or SIGTERM, a leader transfers leadership, and the process then terminates with that signal."));
     put!(out, ".SH SEE ALSO\n.BR etcdctl (1),\n.BR etcdutl (1)");
     out
 }
 
-/// Text for roff: what it would take for its own is escaped.
+/// Escapes the characters that are special in roff.
 fn roff(text: &str) -> String {
     let text = text.replace('\\', "\\e").replace('-', "\\-").replace('\'', "\\(aq");
     if text.starts_with('.') { format!("\\&{text}") } else { text }

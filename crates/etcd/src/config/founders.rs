@@ -1,5 +1,4 @@
-//! Lists of members as `--initial-cluster` has them: who founds a cluster, and whether this member is among them under
-//! the addresses that it advertises (etcd `ServerConfig.VerifyBootstrap`).
+//! Parses `--initial-cluster` and verifies that it lists this member with its advertised peer URLs (etcd `ServerConfig.VerifyBootstrap`).
 
 use super::table::Config;
 use super::url::{Url, joined};
@@ -9,18 +8,18 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-/// How long names may take to be resolved, all together.
+/// Total time allowed for resolving all host names.
 const RESOLVE_WAIT: Duration = Duration::from_secs(30);
-/// Time between two attempts: a name may only just be on its way into the DNS.
+/// Interval between DNS lookups. Lookups are retried because a new record may not have propagated yet.
 const RESOLVE_RETRY: Duration = Duration::from_secs(1);
 
-/// Members by name, with their peer URLs in order (etcd `types.URLsMap`).
+/// Maps member names to their sorted peer URLs (etcd `types.URLsMap`).
 pub type Named = BTreeMap<String, Vec<Url>>;
 
-/// Reads pairs `name=url`; a name may come several times, its blanks are its own.
+/// Parses comma-separated `name=url` pairs. A name may repeat, and whitespace in names is preserved.
 ///
 /// # Errors
-/// A URL is none.
+/// Fails if a URL is invalid.
 pub fn named(text: &str) -> Result<Named, String> {
     let mut named = Named::new();
     for pair in text.split(',').filter(|pair| !pair.is_empty()) {
@@ -31,15 +30,15 @@ pub fn named(text: &str) -> Result<Named, String> {
     Ok(named)
 }
 
-/// The members that `--initial-cluster` names.
+/// Returns the members listed in `--initial-cluster`.
 ///
 /// # Errors
-/// etcd's text.
+/// Returns Go etcd's message if a URL is invalid.
 pub fn initial_members(config: &Config) -> Result<Named, String> {
     named(&config.initial_cluster).map_err(|e| format!("error setting up initial cluster: {e}"))
 }
 
-/// All pairs in order, as `--initial-cluster` would have them.
+/// Formats members as sorted `name=url` pairs, the syntax of `--initial-cluster`.
 pub fn pairs(named: &Named) -> String {
     let pairs = named.iter().flat_map(|(name, urls)| urls.iter().map(move |url| format!("{name}={url}")));
     let mut pairs: Vec<String> = pairs.collect();
@@ -47,10 +46,10 @@ pub fn pairs(named: &Named) -> String {
     pairs.join(",")
 }
 
-/// Whether this member can found a cluster of these (etcd `VerifyBootstrap`). Names of hosts are looked up.
+/// Checks that this member can bootstrap a cluster of `members` (etcd `VerifyBootstrap`). May block on DNS lookups.
 ///
 /// # Errors
-/// etcd's texts.
+/// Fails if this member is not listed with its advertised peer URLs, or if a URL is duplicated.
 pub fn verify_founders(config: &Config, named: &Named) -> Result<(), String> {
     let own = own_urls(config, named)?;
     let deadline = resolve_deadline();
@@ -58,10 +57,10 @@ pub fn verify_founders(config: &Config, named: &Named) -> Result<(), String> {
     distinct(named)
 }
 
-/// Whether this member can join a cluster of these (etcd `VerifyJoinExisting`).
+/// Checks that this member can join an existing cluster of `members` (etcd `VerifyJoinExisting`).
 ///
 /// # Errors
-/// etcd's texts.
+/// Fails if this member is not listed, or if a URL is duplicated.
 pub fn verify_joiner(config: &Config, named: &Named) -> Result<(), String> {
     own_urls(config, named)?;
     distinct(named)
@@ -72,10 +71,10 @@ fn own_urls<'a>(config: &Config, named: &'a Named) -> Result<&'a [Url], String> 
     named.get(&config.name).map(Vec::as_slice).ok_or_else(missing)
 }
 
-/// Whether each URL is one member's only.
+/// Checks that no peer URL appears twice.
 ///
 /// # Errors
-/// etcd's text.
+/// Returns Go etcd's message if a URL is duplicated.
 pub fn distinct(named: &Named) -> Result<(), String> {
     let mut seen = BTreeSet::new();
     match named.values().flatten().all(|url| seen.insert(url.as_str())) {
@@ -84,35 +83,34 @@ pub fn distinct(named: &Named) -> Result<(), String> {
     }
 }
 
-/// When to stop looking names up that are looked up from now on.
+/// Returns the deadline for DNS lookups that start now.
 pub fn resolve_deadline() -> Instant {
     Instant::now() + RESOLVE_WAIT
 }
 
-/// Whether both lists, in order, lead to the same places, as written or once names are resolved (etcd
-/// `netutil.URLStringsEqual`).
+/// Checks that two sorted URL lists are equal, either literally or after resolving host names (etcd `netutil.URLStringsEqual`).
 ///
 /// # Errors
-/// They don't, or a name can't be resolved until `deadline`; etcd's text.
+/// Returns Go etcd's message if the lists differ or a name cannot be resolved before `deadline`.
 pub fn same_places(a: &[Url], b: &[Url], deadline: Instant) -> Result<(), String> {
     same(a, b, &mut |url| resolve(url, deadline))
 }
 
-/// Whether the directory holds a log, so that nothing is founded.
+/// Returns whether a WAL exists, in which case the member restarts instead of bootstrapping.
 pub fn has_log(config: &Config) -> bool {
     let folder = config.wal_path().unwrap_or_else(|| config.data_path().join("member/wal"));
     let Ok(mut files) = std::fs::read_dir(folder) else { return false };
     files.any(|file| file.is_ok_and(|f| f.path().extension().is_some_and(|kind| kind == "wal")))
 }
 
-/// Looks up the host of a URL: its address, in Go's text.
+/// A function that resolves a URL's host to `ip:port`, formatted as in Go.
 type Resolve<'a> = dyn FnMut(&Url) -> Result<String, String> + 'a;
 
 fn advertised(config: &Config, own: &[Url], resolve: &mut Resolve<'_>) -> Result<(), String> {
     let advertised = &config.initial_advertise_peer_urls;
     let Err(why) = same(advertised, own, resolve) else { return Ok(()) };
     let name = &config.name;
-    // As in etcd, it is the advertised URLs that the last two texts show.
+    // As in Go etcd, the last two error messages print the advertised URLs as the value of `--initial-cluster`.
     let lacking = |of: &[Url], from: &[Url]| -> Vec<Url> {
         let mut lacking: Vec<Url> = of.iter().filter(|url| !from.contains(url)).cloned().collect();
         lacking.dedup();
@@ -138,7 +136,7 @@ fn advertised(config: &Config, own: &[Url], resolve: &mut Resolve<'_>) -> Result
     Err(format!("failed to resolve {} to match --initial-cluster={} ({why})", joined(advertised), named(advertised)))
 }
 
-/// See [`same_places`].
+/// Implements `check_urls_equal` with the given resolver.
 fn same(advertised: &[Url], own: &[Url], resolve: &mut Resolve<'_>) -> Result<(), String> {
     if advertised.len() != own.len() {
         let list = |urls: &[Url]| quote_all(&urls.iter().map(Url::to_string).collect::<Vec<_>>());
@@ -160,7 +158,7 @@ fn same(advertised: &[Url], own: &[Url], resolve: &mut Resolve<'_>) -> Result<()
     }
 }
 
-/// `host:port`, equal for all ways to write one address.
+/// Returns a canonical `host:port`, so that different notations of an IP address compare equal.
 fn canonical(url: &Url) -> String {
     match (url.host.parse::<IpAddr>(), url.port_text()) {
         (Ok(ip), Some(port)) if url.has_port() => {
@@ -180,11 +178,11 @@ fn resolved(url: &Url, resolve: &mut Resolve<'_>) -> Result<Url, String> {
     }
     let address = resolve(url).map_err(|e| format!("failed to resolve {} ({e})", quote(url.as_str())))?;
     let resolved = format!("{}://{}{}", url.scheme_text(), go::escape_host(&address), url.path);
-    // An address that the system gave: a URL with it is one.
+    // The address comes from the system resolver, so the URL is expected to parse.
     Url::parse(&resolved)
 }
 
-/// Asks the system, again and again until `deadline`.
+/// Resolves a URL's host with the system resolver, retrying until `deadline`.
 fn resolve(url: &Url, deadline: Instant) -> Result<String, String> {
     loop {
         let why = match look_up(url, deadline.saturating_duration_since(Instant::now())) {
@@ -213,7 +211,7 @@ fn resolve(url: &Url, deadline: Instant) -> Result<String, String> {
     }
 }
 
-/// One attempt. The system's resolver has its own idea of patience, so it is asked by a thread that can be left behind.
+/// Performs one DNS lookup. The system resolver takes no timeout, so it runs on a thread that is abandoned after `timeout`.
 fn look_up(url: &Url, patience: Duration) -> Result<SocketAddr, String> {
     if !url.has_port() {
         return Err(format!("address {}: invalid port", url.port_text().unwrap_or_default()));
@@ -222,7 +220,7 @@ fn look_up(url: &Url, patience: Duration) -> Result<SocketAddr, String> {
     let (host, port) = (url.host.clone(), url.port);
     let ask = move || {
         let found = (go::resolvable(&host), port).to_socket_addrs().map(|mut found| found.next());
-        // Nobody may be waiting any more.
+        // The receiver may have timed out.
         drop(answer.send(found));
     };
     std::thread::Builder::new().name("resolver".into()).spawn(ask).map_err(|e| e.to_string())?;

@@ -4,7 +4,7 @@ use go::{parse_bool, quote};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// How settled a feature is; `AllAlpha` and `AllBeta` switch whole stages.
+/// Maturity of a feature. `AllAlpha` and `AllBeta` set all gates of a stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
     Alpha,
@@ -12,7 +12,7 @@ pub enum Stage {
 }
 
 impl Stage {
-    /// As `--help` has it.
+    /// Returns the stage's name as shown in `--help`.
     pub fn name(self) -> &'static str {
         match self {
             Stage::Alpha => "ALPHA",
@@ -23,48 +23,47 @@ impl Stage {
 
 macro_rules! gates {
     ($( $(#[doc = $doc:literal])* $gate:ident: $stage:ident = $default:literal, )*) => {
-        /// One feature.
+        /// A feature gate.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Gate { $( $(#[doc = $doc])* $gate, )* }
 
-        /// Every gate: itself, its name, stage and default.
+        /// All feature gates, as `(gate, name, stage, default)`.
         pub const GATES: &[(Gate, &str, Stage, bool)] =
             &[$( (Gate::$gate, stringify!($gate), Stage::$stage, $default), )*];
     };
 }
 
 gates! {
-    /// The leader compares the hashes of compactions with its followers'.
+    /// The leader periodically compares its compaction hashes with those of its followers.
     CompactHashCheck: Alpha = false,
-    /// A keepalive of a known lease does not wait for the applied index, and so may renew one whose revocation was
-    /// acknowledged: only where it is asked for by name.
+    /// A keepalive for a known lease skips waiting for the applied index. It can then renew a lease whose revocation was already acknowledged, so oxetcd does this only if the gate is enabled by name.
     FastLeaseKeepAlive: Beta = true,
-    /// A restarted member compares its data with its peers' before it serves.
+    /// A restarted member compares its data hash with its peers before serving clients.
     InitialCorruptCheck: Alpha = false,
-    /// The leader writes down how long leases still live.
+    /// The leader periodically checkpoints the remaining TTL of leases.
     LeaseCheckpoint: Alpha = false,
-    /// … even while the cluster version is below 3.6.
+    /// Persists lease checkpoints even while the cluster version is below 3.6.
     LeaseCheckpointPersist: Alpha = false,
-    /// Revocations are admitted when other requests no longer are.
+    /// Lease revocations are still admitted when other requests are rejected because of overload.
     PriorityRequest: Alpha = false,
-    /// Peers are dialled from the advertised address.
+    /// Connections to peers use the advertised peer address as their source address.
     SetMemberLocalAddr: Alpha = false,
-    /// gRPC health says NOT_SERVING during a defragmentation.
+    /// The gRPC health service reports `NOT_SERVING` during defragmentation.
     StopGRPCServiceOnDefrag: Alpha = false,
-    /// An optimisation of Go etcd's write transactions; nothing depends on it here.
+    /// An optimization of Go etcd's write transactions. Has no effect in oxetcd.
     TxnModeWriteWithSharedBuffer: Beta = true,
 }
 
-/// Which features are on.
+/// The state of all feature gates.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FeatureGates {
     on: Vec<bool>,
     explicit: Vec<bool>,
-    /// What was said, of gates and of whole stages, and what follows for the gates of a stage.
+    /// Values that the user set, by gate or stage name, including the gates set through their stage.
     said: BTreeMap<&'static str, bool>,
 }
 
-/// As etcd's log has it: what was said, by name.
+/// Formats the gates that the user set, sorted by name, as in Go etcd's log.
 impl fmt::Display for FeatureGates {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let said: Vec<String> = self.said.iter().map(|(name, on)| format!("{name}={on}")).collect();
@@ -83,12 +82,12 @@ impl Default for FeatureGates {
 }
 
 impl FeatureGates {
-    /// Whether `gate` is on.
+    /// Returns whether `gate` is enabled.
     pub fn enabled(&self, gate: Gate) -> bool {
         self.on[gate as usize]
     }
 
-    /// Whether somebody said that `gate` is to be on: for what is on in etcd unless told otherwise, and not here.
+    /// Returns whether the user enabled `gate` by name. Used for features that are on by default in Go etcd but opt-in in oxetcd.
     pub fn asked(&self, gate: Gate) -> bool {
         self.enabled(gate) && self.explicit[gate as usize]
     }
@@ -98,10 +97,10 @@ impl FeatureGates {
         self.explicit[gate as usize]
     }
 
-    /// Every gate, its stage and whether it is on; and the two that switch a stage, on when all of it is.
+    /// Returns `(name, stage, enabled)` for `AllAlpha`, `AllBeta` and every gate.
     pub fn all(&self) -> impl Iterator<Item = (String, &'static str, bool)> {
         let whole = |stage| GATES.iter().zip(&self.on).all(|((_, _, of, _), on)| *of != stage || *on);
-        // Both features of the second stage are on by default, without anyone having asked for all of it.
+        // All beta gates are on by default, which must not be reported as `AllBeta=true`.
         let asked =
             |stage| whole(stage) && GATES.iter().zip(&self.on).any(|(gate, on)| gate.2 == stage && gate.3 != *on);
         let stages = [("AllAlpha", Stage::Alpha), ("AllBeta", Stage::Beta)];
@@ -113,7 +112,7 @@ impl FeatureGates {
     /// Merges a list of `Name=bool`. Explicit settings win over `AllAlpha` and `AllBeta`, in any order.
     ///
     /// # Errors
-    /// etcd's text; nothing is changed then.
+    /// Returns Go etcd's message for an unknown gate or an invalid value. No gate is changed in that case.
     pub fn set(&mut self, text: &str) -> Result<(), String> {
         let mut settings = Vec::new();
         for item in text.split(',').filter(|item| !item.is_empty()) {
@@ -160,7 +159,7 @@ fn is_known(name: &str) -> bool {
     matches!(name, "AllAlpha" | "AllBeta") || GATES.iter().any(|g| g.1 == name)
 }
 
-/// Lines for `--help`.
+/// Returns one `--help` line per feature gate.
 pub fn help_lines() -> Vec<String> {
     let mut lines = vec![
         "AllAlpha=true|false (ALPHA - default=false)".to_owned(),

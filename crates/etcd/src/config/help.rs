@@ -1,10 +1,10 @@
-//! `--help`, from the table.
+//! Generates `--help` from the flag table.
 
 use super::gates;
 use super::table::{FLAGS, Flag, Section};
 use std::fmt::Write as _;
 
-/// What a wrong flag prints, and the head of `--help`.
+/// Usage text, printed after a flag error and at the start of `--help`.
 pub const USAGE: &str = "Usage:
 
   etcd [flags]
@@ -17,11 +17,11 @@ pub const USAGE: &str = "Usage:
     Show the help information about etcd.
 
   etcd --config-file
-    Path to the server configuration file. With it, other flags and environment variables are ignored.
+    Path to the server configuration file. Note that if a configuration file is provided, other command line flags and environment variables will be ignored.
     Durations in the file are whole nanoseconds (600000000000) or, unlike in Go etcd, text such as \"10m\".
 ";
 
-/// The flags with defaults and explanations.
+/// Returns the help text for all flags, with their defaults.
 pub fn flags_help() -> String {
     let mut out = String::new();
     for (section, heading) in Section::ALL {

@@ -7,19 +7,19 @@ use super::removed::{REMOVED, Removed};
 use super::table::{FLAGS, Flag, Section};
 use std::sync::LazyLock;
 
-/// Longer keys are not compared with the known ones, in bytes. The longest known key has 56.
+/// Maximum length in bytes of a key that is compared with the known keys. The longest known key has 56 bytes.
 const KEY_BYTES_MAX: usize = 128;
 
-/// What an unknown key stands for.
+/// The interpretation of an unknown key in the configuration file.
 #[derive(Clone, Copy, Debug)]
 pub enum Meaning {
     /// A setting, in the wrong place or with other punctuation or case.
     Setting(&'static Flag),
     /// A setting, with a typing error.
     Typo(&'static Flag),
-    /// A key of an older etcd.
+    /// A key that only older etcd releases support.
     Removed(&'static Removed),
-    /// Nothing certain. Holds the most similar setting, if any is similar.
+    /// No confident match. Holds the most similar setting, if there is one.
     Unknown(Option<&'static Flag>),
 }
 
@@ -55,7 +55,7 @@ pub fn meaning(path: &str) -> Meaning {
     let (least, nearest) = ranked[0];
     let is_unique = ranked.iter().all(|(distance, flag)| *distance > least || flag.id() == nearest.id());
     let length = normalize(leaf).len();
-    // One error in six letters, and two at most: `name` is a setting, and `game` is not a misspelling of it.
+    // Allow one typo per six letters and at most two, so that `game` is not taken for `name`.
     if is_unique && least <= (length / 6).min(2) {
         return Meaning::Typo(nearest);
     }

@@ -1,5 +1,4 @@
-//! Configuration: one table of flags ([`table`]) drives the command line, `ETCD_*` variables, the YAML file and
-//! `--help` (reference/server-config.md).
+//! Server configuration. One table of flags ([`table`]) drives the command line, `ETCD_*` variables, the YAML file and `--help`.
 //!
 //! ```text
 //! cli (flags, variables) ─┐
@@ -40,19 +39,19 @@ use gates::Gate;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Without `--quota-backend-bytes` (etcd `DefaultQuotaBytes`).
+/// Backend quota when `--quota-backend-bytes` is 0 (etcd `DefaultQuotaBytes`).
 const DEFAULT_QUOTA_BYTES: i64 = 2 << 30;
 const DEFAULT_COMPACTION_BATCH: usize = 1000;
 const DEFAULT_COMPACTION_SLEEP: Duration = Duration::from_millis(10);
 const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
-/// Connections between members wait at least so long for bytes.
+/// Minimum read and write timeout of peer connections.
 const RAFT_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 const HOUR_NS: i64 = 3_600_000_000_000;
-/// Shorter ones would let idle watches burn a processor.
+/// Minimum interval between watch progress notifications. A shorter one would let idle watches saturate a CPU.
 const MIN_PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Config {
-    /// The directory of the member's files.
+    /// Returns the data directory: `--data-dir`, or `<name>.etcd` by default.
     pub fn data_path(&self) -> PathBuf {
         match self.data_dir.as_str() {
             "" => format!("{}.etcd", self.name).into(),
@@ -60,12 +59,12 @@ impl Config {
         }
     }
 
-    /// `--wal-dir`, if given.
+    /// Returns the dedicated WAL directory, if `--wal-dir` is set.
     pub fn wal_path(&self) -> Option<PathBuf> {
         (!self.wal_dir.is_empty()).then(|| self.wal_dir.clone().into())
     }
 
-    /// Bytes; ≤ 0 = no quota.
+    /// Returns the backend quota in bytes. A negative value disables the quota.
     pub fn quota_bytes(&self) -> i64 {
         match self.quota_backend_bytes {
             0 => DEFAULT_QUOTA_BYTES,
@@ -73,12 +72,12 @@ impl Config {
         }
     }
 
-    /// Revisions that a compaction deletes at a time.
+    /// Returns the maximum number of revisions deleted in each compaction batch.
     pub fn compaction_batch(&self) -> usize {
         usize::try_from(self.compaction_batch_limit).ok().filter(|n| *n > 0).unwrap_or(DEFAULT_COMPACTION_BATCH)
     }
 
-    /// Pause between two batches of a compaction.
+    /// Returns the sleep interval between compaction batches.
     pub fn compaction_sleep(&self) -> Duration {
         match self.compaction_sleep_interval {
             Duration::ZERO => DEFAULT_COMPACTION_SLEEP,
@@ -86,7 +85,7 @@ impl Config {
         }
     }
 
-    /// Time between progress notifications of an idle watch.
+    /// Returns the interval between progress notifications of an idle watch.
     pub fn progress_interval(&self) -> Duration {
         match self.watch_progress_notify_interval {
             Duration::ZERO => DEFAULT_PROGRESS_INTERVAL,
@@ -94,16 +93,16 @@ impl Config {
         }
     }
 
-    /// Shortest lease, seconds: one and a half election timeouts in whole heartbeats, rounded up.
+    /// Returns the minimum lease TTL: 1.5 election timeouts, counted in whole heartbeats and rounded up to seconds.
     pub fn min_lease_ttl(&self) -> i64 {
         let ticks = 3 * (self.election_timeout / self.heartbeat_interval) / 2;
         i64::try_from((ticks * self.heartbeat_interval).div_ceil(1000)).unwrap_or(i64::MAX)
     }
 
-    /// What `--auto-compaction-mode` and `-retention` ask for.
+    /// Returns the policy set by `--auto-compaction-mode` and `--auto-compaction-retention`, or `None` if auto compaction is disabled.
     ///
     /// # Errors
-    /// etcd's text.
+    /// Returns Go etcd's message if the mode or the retention is invalid.
     pub fn auto_compaction(&self) -> Result<Option<server::Policy>, String> {
         let periodic = self.compacts_by_time()?;
         let text = match self.auto_compaction_retention.as_str() {
@@ -113,7 +112,7 @@ impl Config {
         let retention = match go::parse_int(text, 10) {
             Ok(hours) if periodic && hours >= 0 => hours.saturating_mul(HOUR_NS),
             Ok(revisions) if revisions >= 0 => revisions,
-            // In mode "revision" too: as many revisions as the duration has nanoseconds.
+            // Revision mode accepts a duration too, and uses its nanoseconds as the number of revisions.
             _ => go::parse_duration(text).map_err(|e| format!("error parsing CompactionRetention: {e}"))?,
         };
         if periodic {
@@ -123,7 +122,7 @@ impl Config {
         Ok((retention > 0).then_some(server::Policy::Revision { retention }))
     }
 
-    /// Whether `--auto-compaction-mode` is `periodic`; else it is `revision`.
+    /// Returns `true` if `--auto-compaction-mode` is `periodic` and `false` if it is `revision`.
     fn compacts_by_time(&self) -> Result<bool, String> {
         match self.auto_compaction_mode.as_str() {
             "periodic" => Ok(true),
@@ -138,12 +137,12 @@ impl Config {
         matches!(self.v2_deprecation.as_str(), "write-only-drop-data" | "write-only-skip-check")
     }
 
-    /// Whether a feature is on.
+    /// Returns whether a feature gate is enabled.
     pub fn enabled(&self, gate: Gate) -> bool {
         self.feature_gates.enabled(gate)
     }
 
-    /// Whether somebody said that a feature is to be on.
+    /// Returns whether the user enabled a feature gate by name.
     pub fn asked(&self, gate: Gate) -> bool {
         self.feature_gates.asked(gate)
     }

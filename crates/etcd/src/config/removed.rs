@@ -9,7 +9,7 @@ use super::table::{Config, Flag};
 use crate::logging::{Level, Note};
 use std::collections::BTreeMap;
 
-/// What became of a removed flag.
+/// The replacement for a removed flag.
 #[derive(Clone, Copy, Debug)]
 pub enum Successor {
     /// The flag of this name takes the same values.
@@ -18,9 +18,9 @@ pub enum Successor {
     Gate(Gate),
     /// `--debug`, which stands for `--log-level=debug` unless a level is given.
     Debug,
-    /// It tuned a feature that no longer exists, so any value is harmless. The text says what to use instead.
+    /// The flag tuned a feature that no longer exists, so any value is harmless. Holds a hint on what to use instead.
     Obsolete(&'static str),
-    /// It enabled a feature that no longer exists, unless its value is empty, `off` or false.
+    /// The flag enables a feature that no longer exists, unless its value is empty, `off` or false.
     Unsupported(&'static str),
 }
 
@@ -133,7 +133,7 @@ impl Removed {
     /// Checks the syntax of `value`.
     ///
     /// # Errors
-    /// The reason, in the words of Go's `flag` package.
+    /// Returns the message that Go's `flag` package gives for the invalid value.
     pub fn check(&self, value: &str) -> Result<(), String> {
         self.set(&mut Config::default(), value)
     }

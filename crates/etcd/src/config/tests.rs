@@ -1,4 +1,4 @@
-//! Precedence, Go-style parsing and refusals, as an operator meets them.
+//! Tests of configuration precedence, Go-style flag parsing and validation errors.
 
 use super::removed::{REMOVED, Successor};
 use super::*;
@@ -248,7 +248,7 @@ fn the_local_member_must_be_in_its_initial_cluster() {
     }
     let padded = Config { initial_cluster: " default = http://localhost:2380".into(), ..Config::default() };
     let text = "couldn't find local name \"default\" in the initial cluster configuration";
-    assert_eq!(founders(&padded).unwrap_err(), text, "names keep their blanks");
+    assert_eq!(founders(&padded).unwrap_err(), text, "whitespace in names is preserved");
     let several = of("--name=x --initial-cluster=x=http://localhost:2380,y=http://b:2,y=http://b:1").unwrap();
     assert_eq!(several, "x=http://localhost:2380,y=http://b:1,y=http://b:2");
     assert!(of("--name=x --initial-cluster=x").unwrap_err().starts_with("error setting up initial cluster"));
@@ -314,7 +314,7 @@ fn the_log_is_what_the_settings_say_or_etcds_default() {
     assert_eq!(settings(""), Ok(Settings::default()));
     assert_eq!(settings("--log-level= --log-format="), Ok(Settings::default()));
     assert_eq!(log_settings(&Config { log_outputs: Vec::new(), ..Config::default() }), Ok(Settings::default()));
-    assert_eq!(settings("--log-outputs=").unwrap().outputs, [""], "no file has that name");
+    assert_eq!(settings("--log-outputs=").unwrap().outputs, [""], "an empty output is kept as a file name");
     assert_eq!(settings("--log-level=loud"), Err(Failure::Misuse("unrecognized level: \"loud\"".into())));
     let console =
         Settings { outputs: vec!["a".into(), "b".into()], rotation: None, level: Level::DPanic, console: true };
@@ -361,7 +361,7 @@ fn help_names_every_flag() {
     }
 }
 
-/// A value of the flag that is not its default, as the command line has it and as a file has it.
+/// Returns a non-default value for the flag, in command-line syntax and in YAML.
 fn another(flag: &table::Flag) -> (&'static str, String) {
     use table::Slot;
     let text = |text: &'static str| (text, format!("'{text}'"));
@@ -383,7 +383,7 @@ fn another(flag: &table::Flag) -> (&'static str, String) {
     }
 }
 
-/// Of [`defaults::fill`] only what looks at the setting itself may make a difference.
+/// A flag, its environment variable and its file key must produce the same configuration, apart from derived defaults.
 #[test]
 fn every_setting_comes_by_flag_by_variable_and_by_file_alike() {
     let path = std::env::temp_dir().join(format!("oxetcd-every-{}.yaml", std::process::id()));
@@ -391,7 +391,7 @@ fn every_setting_comes_by_flag_by_variable_and_by_file_alike() {
         let (value, in_file) = another(flag);
         let mut expected = Config::default();
         flag.set(&mut expected, value).unwrap();
-        // Founders come from discovery, or else from the name; who listens elsewhere has to say where that is.
+        // Ignore derived values: the initial cluster depends on discovery and the member name, and setting the client listen URLs clears the advertised ones.
         let field = |config: &Config| {
             let mut config = config.clone();
             config.initial_cluster = expected.initial_cluster.clone();
@@ -543,7 +543,7 @@ fn removed_features_name_their_replacement() {
     assert!(misuse("--proxy=on").contains("etcd grpc-proxy start"));
     assert!(misuse("--discovery https://a/b").contains("--discovery-endpoints"));
     assert!(misuse("--experimental-corrupt-check-time=x").starts_with("invalid value \"x\" for flag -experimental-"));
-    // Go etcd 3.7 starts with these.
+    // These only warn, because Go etcd 3.7 starts when they are set.
     for old in [loaded("", &[("ETCD_ENABLE_V2", "true")]), from_yaml("features", "enable-v2: true")] {
         assert!(old.failure.is_none() && warnings(&old)[0].contains("use the v3 API"), "{old:?}");
     }

@@ -1,9 +1,9 @@
-//! Checks of the settings of TLS that Go etcd makes even where none is used.
+//! Validation of TLS settings, which Go etcd performs even if TLS is not used.
 
 use super::table::Config;
 use go::quote;
 
-/// What `--cipher-suites` may hold: Go 1.26's suites, then etcd's two old names.
+/// Valid names for `--cipher-suites`: those of Go 1.26, followed by etcd's two legacy aliases.
 const SUITES: &[&str] = &[
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
@@ -34,10 +34,10 @@ const SUITES: &[&str] = &[
     "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305",
 ];
 
-/// `--tls-min-version` and `--tls-max-version`, and suites that no allowed version would ask for.
+/// Validates `--tls-min-version` and `--tls-max-version`.
 ///
 /// # Errors
-/// etcd's text.
+/// Fails if a version is unknown, the minimum exceeds the maximum, or cipher suites are set while only TLS 1.3 is enabled.
 pub fn versions(config: &Config) -> Result<(), String> {
     let (least, most) = (&config.tls_min_version, &config.tls_max_version);
     let (min, max) = (version(least)?, version(most)?);
@@ -50,10 +50,10 @@ pub fn versions(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// `--cipher-suites`.
+/// Validates `--cipher-suites`.
 ///
 /// # Errors
-/// etcd's text for the first unknown one.
+/// Returns Go etcd's message for the first unknown suite.
 pub fn cipher_suites(config: &Config) -> Result<(), String> {
     match config.cipher_suites.iter().find(|suite| !SUITES.contains(&suite.as_str())) {
         Some(suite) => Err(format!("unexpected TLS cipher suite {}", quote(suite))),
@@ -61,7 +61,7 @@ pub fn cipher_suites(config: &Config) -> Result<(), String> {
     }
 }
 
-/// What a flag that was checked says.
+/// Converts a validated TLS version flag. Returns `None` if it is unset.
 pub fn tls_version(text: &str) -> Option<tls::Version> {
     match text {
         "TLS1.2" => Some(tls::Version::Tls12),
@@ -73,7 +73,7 @@ pub fn tls_version(text: &str) -> Option<tls::Version> {
 const TLS12: u8 = 12;
 const TLS13: u8 = 13;
 
-/// 0: not given.
+/// Parses a TLS version flag into a comparable number, or 0 if it is unset.
 fn version(text: &str) -> Result<u8, String> {
     match text {
         "" => Ok(0),

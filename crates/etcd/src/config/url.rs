@@ -2,7 +2,7 @@
 
 pub use go::{MemberUrl as Url, Scheme};
 
-/// Returns the URLs as the value of one flag.
+/// Joins URLs with commas, as in a flag value.
 pub fn joined(urls: &[Url]) -> String {
     urls.iter().map(Url::as_str).collect::<Vec<_>>().join(",")
 }

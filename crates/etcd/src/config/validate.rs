@@ -1,4 +1,4 @@
-//! Checks of a loaded configuration, in etcd's order and words (reference/server-config.md section 5).
+//! Configuration validation, with the same order of checks and the same messages as Go etcd (`server/embed/config.go`).
 
 use super::cli::Failure;
 use super::gates::Gate;
@@ -15,10 +15,10 @@ const MAX_ELECTION_MS: u64 = 50_000;
 const RECOMMENDED_QUOTA: i64 = 8 << 30;
 const RECOMMENDED_REQUEST: u64 = 10 << 20;
 
-/// Checks `config`; adds warnings to `notes`.
+/// Validates `config` and appends warnings to `logs`.
 ///
 /// # Errors
-/// The first thing wrong, to be logged as `failed to verify flags`.
+/// Returns the first error, which the caller logs as `failed to verify flags`.
 pub fn validate(config: &Config, notes: &mut Vec<Note>) -> Result<(), String> {
     let served = [
         &config.listen_peer_urls,
@@ -48,7 +48,7 @@ pub fn validate(config: &Config, notes: &mut Vec<Note>) -> Result<(), String> {
         return Err(format!("--compact-hash-check-time must be >0 (set to {given})"));
     }
     tls::versions(config)?;
-    // What Go etcd finds out while it starts.
+    // Go etcd detects the following errors later, during startup.
     ports(config)?;
     config.auto_compaction()?;
     tls::cipher_suites(config)?;
@@ -60,10 +60,10 @@ pub fn validate(config: &Config, notes: &mut Vec<Note>) -> Result<(), String> {
     Ok(())
 }
 
-/// The log that `config` asks for. It comes before everything else: what is wrong with the rest shall be read there.
+/// Returns the logger settings. They are validated first, so that other configuration errors go to the configured log.
 ///
 /// # Errors
-/// The first thing wrong with its settings. A bad level makes Go etcd panic: code 2.
+/// Returns the first invalid logging setting. An invalid level exits with code 2, because Go etcd panics on it.
 pub fn log_settings(config: &Config) -> Result<Settings, Failure> {
     let refused = |text: String| Err(Failure::Verify(text));
     match config.logger.as_str() {
@@ -95,7 +95,7 @@ pub fn log_settings(config: &Config) -> Result<Settings, Failure> {
     Ok(Settings { outputs, rotation, level, console })
 }
 
-/// With one file among the outputs, and how it is to be rotated.
+/// Parses the log rotation settings, after checking that the outputs name a single file.
 fn rotation(config: &Config) -> Result<Rotation, String> {
     let standard = |output: &&String| ["default", "stderr", "stdout"].contains(&output.as_str());
     let outputs = if config.log_outputs.is_empty() { &vec![DEFAULT_OUTPUT.to_owned()] } else { &config.log_outputs };
@@ -106,7 +106,7 @@ fn rotation(config: &Config) -> Result<Rotation, String> {
     Rotation::parse(&config.log_rotation_config_json)
 }
 
-/// What is asked of traces, where there are to be any.
+/// Validates the sampling rate if distributed tracing is enabled.
 fn tracing(config: &Config) -> Result<(), String> {
     let wrong = |why: &str| Err(format!("distributed tracing configurition is not valid: ({why})"));
     match config.distributed_tracing_sampling_rate {
@@ -142,7 +142,7 @@ fn advertised(config: &Config) -> Result<(), String> {
     Ok(())
 }
 
-/// At most one way to find the founders, and all that it needs.
+/// Checks that at most one bootstrap method is configured, and that its settings are complete.
 fn discovery(config: &Config) -> Result<(), String> {
     let ways =
         [!config.initial_cluster.is_empty(), !config.discovery_srv.is_empty(), !config.discovery_endpoints.is_empty()];
@@ -168,7 +168,7 @@ fn ports(config: &Config) -> Result<(), String> {
     wrong.map_or(Ok(()), |u| Err(format!("listen tcp: address {}: invalid port", u.port_text().unwrap_or_default())))
 }
 
-/// `kind[,option=value…]`; nothing at all: no tokens.
+/// Validates the syntax of `--auth-token`: `type[,option=value...]`. An empty value disables tokens.
 fn auth_token(text: &str) -> Result<(), String> {
     let mut parts = text.split(',');
     let kind = parts.next().unwrap_or_default();

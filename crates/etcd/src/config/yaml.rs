@@ -17,15 +17,15 @@ use serde_saphyr::DuplicateKeyPolicy;
 /// Applies the file's settings to `config`.
 ///
 /// # Errors
-/// The first problem with the file, in etcd's words where it has any.
+/// Returns the first error in the file, with Go etcd's message where one exists.
 pub fn read(text: &str, config: &mut Config) -> Result<(), Failure> {
     read_given(text, config, &mut Vec::new()).map(drop)
 }
 
-/// As [`read`], but adds warnings to `notes` and returns which settings the file gave.
+/// Applies the file's settings like [`read`], appends warnings to `logs`, and returns which settings the file contains.
 ///
 /// # Errors
-/// As [`read`].
+/// Returns the first error in the file.
 pub fn read_given(text: &str, config: &mut Config, notes: &mut Vec<Note>) -> Result<Sources, Failure> {
     let options = serde_saphyr::options! {
         duplicate_keys: DuplicateKeyPolicy::LastWins,
@@ -230,7 +230,7 @@ fn setting(flag: &Flag, value: &Value, config: &mut Config) -> Result<(), Failur
         Slot::Int(field) => *field(config) = signed(value).ok_or_else(|| wrong(flag, value))?,
         Slot::Nanoseconds(field) => *field(config) = signed(value).ok_or_else(|| wrong(flag, value))?,
         Slot::Duration(field) => *field(config) = go::clamp(signed(value).ok_or_else(|| wrong(flag, value))?),
-        // A bad state is told by validation; v2's phases are not looked at.
+        // `validate` reports an invalid cluster state. The v2 deprecation phase is not validated.
         Slot::Text(field) | Slot::State(field) | Slot::Fallback(field) | Slot::V2(field) => {
             *field(config) = text(flag, value)?.to_owned();
         }
@@ -276,7 +276,7 @@ fn signed(value: &Value) -> Option<i64> {
     value.as_i64().or_else(|| whole(value).and_then(|n| i64::try_from(n).ok()))
 }
 
-/// `1e3` is a whole number too.
+/// Converts a float without a fractional part, such as `1e3`, to an integer.
 fn whole(value: &Value) -> Option<i128> {
     let number = value.as_f64().filter(|_| value.is_f64())?;
     (number.fract() == 0.0 && number.abs() < 9e15).then_some(number as i128)
@@ -296,7 +296,7 @@ fn mismatch(path: &str, found: &str, wanted: &str) -> Failure {
     decoding(&format!("cannot unmarshal {found} into Go struct field {}{path} of type {wanted}", holder(path)))
 }
 
-/// What Go's decoder calls a value.
+/// Returns the name that Go's JSON decoder uses for the type of `value`.
 pub fn kind(value: &Value) -> String {
     match value {
         Value::Null => "null",
@@ -309,7 +309,7 @@ pub fn kind(value: &Value) -> String {
     .into()
 }
 
-/// Go's struct that holds a key, as its decoder names it.
+/// Returns the Go struct that contains a key, as named in the errors of Go's JSON decoder.
 fn holder(path: &str) -> &'static str {
     let top = path.split('.').next().unwrap_or_default();
     if let "client-transport-security" | "peer-transport-security" = top {

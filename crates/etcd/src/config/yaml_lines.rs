@@ -1,7 +1,6 @@
-//! Two things in which Go's YAML scanner differs from the one used here: it stops after the first document, and it
-//! refuses tabs where indentation belongs.
+//! Emulates two behaviors of Go's YAML scanner that `serde_saphyr` lacks: it stops after the first document, and it rejects tabs used as indentation.
 
-/// What stands before the second document, if there is one: nothing after it is looked at, nor need it be YAML.
+/// Returns the first YAML document in `text`. The rest is ignored and need not be valid YAML.
 pub fn first_document(text: &str) -> &str {
     let (mut begun, mut at) = (false, 0);
     for line in text.split_inclusive('\n') {
@@ -19,26 +18,26 @@ fn is_marker(line: &str, marker: &str) -> bool {
     line.strip_prefix(marker).is_some_and(|rest| rest.is_empty() || rest.starts_with([' ', '\t']))
 }
 
-/// The first line, from 0, that a tab indents, outside of quotes, brackets and block texts; and Go's word for it.
+/// Finds the first line that is indented with a tab, outside quotes, brackets and block scalars. Returns its zero-based index and Go's error message.
 pub fn stray_tab(text: &str) -> Option<(usize, &'static str)> {
     let mut place = Place::default();
     text.lines().enumerate().find_map(|(n, line)| place.next_line(line).map(|why| (n, why)))
 }
 
-/// Where a line starts.
+/// The YAML scanner state at the start of a line.
 #[derive(Default)]
 struct Place {
     quote: Option<char>,
-    /// Open brackets.
+    /// Number of unclosed `[` and `{` brackets.
     brackets: usize,
-    /// In a block text, the indentation of the line that began it.
+    /// Inside a block scalar, the indentation of the line that opened it.
     block: Option<usize>,
-    /// After an unquoted text, which the next line may continue, the indentation of the line it stands in.
+    /// After a plain scalar, which may continue on the next line, the indentation of the scalar's line.
     plain: Option<usize>,
 }
 
 impl Place {
-    /// Looks at the next line: why it is wrong, if it is.
+    /// Scans the next line and returns an error message if it is indented with a tab.
     fn next_line(&mut self, line: &str) -> Option<&'static str> {
         if self.quote.is_none() && self.brackets == 0 {
             let content = line.trim_start_matches(' ');
@@ -58,7 +57,7 @@ impl Place {
         None
     }
 
-    /// Finds out where the line ends.
+    /// Advances the scanner state to the end of `line`.
     fn follow(&mut self, line: &str) {
         let indent = line.len() - line.trim_start_matches(' ').len();
         if !line.is_empty() {

@@ -1,17 +1,10 @@
-//! Writes wait a moment while the page store can't keep up, or apply can't.
+//! Backpressure: briefly delays writes when backend flushes or apply cannot keep up.
 //!
-//! The log takes bytes several times faster than the page store does. Without a brake a long stretch of big writes would
-//! fill the memory up to the limit at which clients are refused. With it, half as much may come while a checkpoint is written
-//! as that checkpoint holds: each is smaller than the one before, and the pace of writes becomes the pace of the page store.
-//! Reads, deletions, keepalives and all else go on. (In a cluster what is proposed and not applied yet comes on top.)
+//! The WAL accepts data several times faster than the backend, so sustained large writes would fill memory until clients are rejected. Instead, while a flush runs, new writes are limited to half its size. Each flush is then smaller than the last, and the write rate converges to the backend's throughput. Reads, deletes, keepalives and other requests are not delayed. In a cluster, proposals that are not yet applied add to this amount.
 //!
-//! Thousands may have waited when a checkpoint ends. Were they all committed at once, whoever came next would be refused for etcd's
-//! limit on entries that are not applied. So they go on as fast as they are applied, and where a cluster commits many at once, writes
-//! wait here instead of being refused.
+//! Thousands of writes may be queued when a flush ends. Committing them all at once would exceed etcd's limit on unapplied entries and fail the next requests, so they are released at the rate of apply. Likewise, when a cluster commits many entries at once, writes wait here instead of being rejected.
 //!
-//! A leader does not know how fast its followers' page stores are. One whose memory is full of what its own has not taken yet
-//! drops what its leader appends, as raft allows: the others go on without it, and where a majority needs it, its pace is
-//! theirs. Go etcd's follower holds its raft loop up instead (`raft.go`, `applyc`).
+//! The leader does not know how fast its followers' backends are. A follower that reaches its memory limit for unflushed changes drops appends, which raft allows. The cluster continues without it, or at its speed if the quorum needs it. A Go etcd follower blocks its raft loop instead (`raft.go`, `applyc`).
 
 use super::start::UNWRITTEN_BYTES;
 use api::raft::{Message, MessageType};
@@ -20,26 +13,25 @@ use server::member::APPLY_GAP_MAX;
 use std::collections::VecDeque;
 use store::validate;
 
-/// So much may always come while a checkpoint is written: some ten thousand puts of Kubernetes' kind. Bytes.
+/// Bytes of writes that are always admitted during a backend flush: roughly 10,000 typical Kubernetes puts.
 const ROOM_MIN: usize = 32 << 20;
-/// Entries that are not applied, from which on writes wait. The rest of the member's limit is for what does not wait here.
+/// Number of unapplied entries at which writes are delayed. It is below the member's hard limit, to leave headroom for requests that are never delayed.
 const UNAPPLIED_MAX: u64 = APPLY_GAP_MAX - APPLY_GAP_MAX / 5;
-/// Writes that wait, in bytes. Further ones go on: the limit on memory decides what becomes of them.
+/// Maximum total size of delayed writes, in bytes. Further writes bypass the queue, and the member's memory limit admits or rejects them.
 const WAITING_MAX: usize = 128 << 20;
-/// A write waits no longer for the page store, and no more than twice as long in all. Then it goes on anyhow: a disk or an apply that
-/// stands still is told of by the member's limits.
+/// Maximum time that a write waits for the backend. Including the wait for apply, it waits at most twice as long. It then proceeds, so that the member's hard limits report a stall to the client.
 const PATIENCE_MS: u64 = 1_000;
 
-/// Who waits, in order.
+/// A FIFO queue of delayed writes, and the budgets that decide when they proceed.
 #[derive(Debug)]
 pub struct Brake<C> {
     waiting: VecDeque<(u64, usize, C)>,
     waiting_bytes: usize,
-    /// Bytes that writes may bring now.
+    /// Bytes of writes that may proceed now.
     room: usize,
-    /// How many they may be.
+    /// Number of writes that may proceed now.
     places: u64,
-    /// Whether a leader's entries have to wait.
+    /// Whether unflushed changes exceed the memory limit, so that appends from the leader must be dropped.
     full: bool,
 }
 
@@ -48,28 +40,27 @@ impl<C> Brake<C> {
         Brake { waiting: VecDeque::new(), waiting_bytes: 0, room: ROOM_MIN, places: UNAPPLIED_MAX, full: false }
     }
 
-    /// `new` bytes of changes came since the checkpoint of `frozen` bytes began that is being written. A defragmentation
-    /// takes as long as it takes: what comes meanwhile only has the limit on memory.
+    /// Updates the byte budget. `frozen` is the size of the running flush, and `new` is the size of the changes since it began. During a defragmentation, whose duration does not depend on writes, only the memory limit applies.
     pub fn look(&mut self, new: usize, frozen: usize, defragments: bool) {
         self.room = match frozen == 0 || defragments {
             true => usize::MAX,
             false => (frozen / 2).max(ROOM_MIN).saturating_sub(new),
         };
-        // As late as may be: a leader's log does not reach far back, and then the whole database has to come.
+        // Drop appends only at the hard limit, because a follower that falls behind the leader's short log needs a full database snapshot.
         self.full = new + frozen > UNWRITTEN_BYTES;
     }
 
-    /// So many entries are committed and not applied. Writes that go on from now on count on top, until this is said again.
+    /// Sets the number of committed but unapplied entries. Writes admitted before the next update are added to it.
     pub fn look_at_apply(&mut self, unapplied: u64) {
         self.places = UNAPPLIED_MAX.saturating_sub(unapplied);
     }
 
-    /// Whether a peer's message is to be taken. Entries that are dropped come again.
+    /// Returns whether to accept a peer's message. The leader resends entries that are dropped.
     pub fn takes(&self, message: &Message) -> bool {
         !(self.full && message.kind == MessageType::MsgApp && !message.entries.is_empty())
     }
 
-    /// The call, if it need not wait.
+    /// Returns `call` if it may proceed now, and otherwise queues it.
     pub fn pass(&mut self, now_ms: u64, bytes: usize, call: C) -> Option<C> {
         let must_wait = bytes > 0 && (self.room == 0 || self.places == 0 || !self.waiting.is_empty());
         if must_wait && self.waiting_bytes + bytes <= WAITING_MAX {
@@ -86,7 +77,7 @@ impl<C> Brake<C> {
         self.places = self.places.saturating_sub(u64::from(bytes > 0));
     }
 
-    /// Whether somebody need not wait any longer.
+    /// Returns whether the oldest delayed write may proceed.
     pub fn has_next(&self, now_ms: u64) -> bool {
         self.waiting.front().is_some_and(|(since, ..)| {
             let has_waited = |patiences| now_ms >= since + patiences * PATIENCE_MS;
@@ -98,7 +89,7 @@ impl<C> Brake<C> {
         self.waiting.is_empty()
     }
 
-    /// The next that need not wait any longer.
+    /// Removes and returns the oldest delayed write if it may proceed.
     pub fn next(&mut self, now_ms: u64) -> Option<C> {
         let may_go = self.has_next(now_ms);
         let (_, bytes, call) = self.waiting.pop_front_if(|_| may_go)?;
@@ -107,14 +98,14 @@ impl<C> Brake<C> {
         Some(call)
     }
 
-    /// All that wait, where nobody will let them go on.
+    /// Removes and returns all delayed writes, for shutdown.
     pub fn end(&mut self) -> impl Iterator<Item = C> {
         self.waiting_bytes = 0;
         self.waiting.drain(..).map(|(_, _, call)| call)
     }
 }
 
-/// What a request brings to the page store, in bytes; 0 for reads, deletions and what brings next to nothing.
+/// Returns the bytes that a request adds to the backend; 0 for reads, deletes and requests of negligible size.
 pub fn weight(request: &Request) -> usize {
     let cost = match request {
         Request::Put(put) => validate::put_cost(put),
@@ -136,12 +127,12 @@ mod tests {
         let mut brake = Brake::new();
         brake.look(FULL / 2 - 10, FULL, false);
         assert_eq!(brake.pass(0, 8, 'a'), Some('a'));
-        assert_eq!(brake.pass(0, 8, 'b'), Some('b'), "there was room for a part of it");
+        assert_eq!(brake.pass(0, 8, 'b'), Some('b'), "a write that partly fits the budget should be admitted");
         assert_eq!(brake.pass(0, 8, 'c'), None);
-        assert_eq!(brake.pass(0, 0, 'd'), Some('d'), "what brings nothing does not wait");
+        assert_eq!(brake.pass(0, 0, 'd'), Some('d'), "requests that add no data must not wait");
         assert_eq!(brake.next(1), None);
         brake.look(0, FULL, false);
-        assert_eq!(brake.pass(1, 8, 'e'), None, "nobody overtakes who waits");
+        assert_eq!(brake.pass(1, 8, 'e'), None, "new writes must not overtake queued ones");
         assert_eq!((brake.next(1), brake.next(1), brake.next(1)), (Some('c'), Some('e'), None));
     }
 
@@ -153,7 +144,7 @@ mod tests {
             assert_eq!(brake.pass(0, 8, 'a'), Some('a'));
         }
         brake.look(ROOM_MIN - 1, 1, false);
-        assert_eq!(brake.pass(0, 8, 'a'), Some('a'), "a small checkpoint leaves room, too");
+        assert_eq!(brake.pass(0, 8, 'a'), Some('a'), "a small flush should still allow the minimum budget");
         assert_eq!(brake.pass(0, 8, 'b'), None);
     }
 
@@ -166,16 +157,16 @@ mod tests {
         for (new, takes) in [(0, true), (UNWRITTEN_BYTES - FULL, true), (UNWRITTEN_BYTES - FULL + 1, false)] {
             brake.look(new, FULL, false);
             assert_eq!(brake.takes(&entries), takes, "{new}");
-            assert!(brake.takes(&bare) && brake.takes(&heartbeat), "what brings nothing is heard");
+            assert!(brake.takes(&bare) && brake.takes(&heartbeat), "messages without entries must be accepted");
         }
     }
 
-    /// A log that is four times as fast as the page store, and clients that have 4 MiB on their way at any time.
+    /// Models a WAL that is four times as fast as the backend, and clients that keep 4 MiB of writes in flight.
     #[test]
     fn what_waits_for_the_page_store_does_not_grow() {
         const STEP: usize = 1 << 20;
         let mut brake = Brake::new();
-        // A defragmentation has left much.
+        // Start with a large backlog, as after a defragmentation.
         let (mut new, mut asking, mut most) = (400 * STEP, 0, 0);
         for round in 0..1000 {
             let frozen = std::mem::take(&mut new);
@@ -214,13 +205,13 @@ mod tests {
         for (unapplied, expected) in [(0, UNAPPLIED_MAX), (2 * APPLY_GAP_MAX, 0), (UNAPPLIED_MAX - 10, 10)] {
             brake.look_at_apply(unapplied);
             assert_eq!(brake.has_next(1), expected > 0);
-            assert_eq!(brake.pass(0, 0, u64::MAX), Some(u64::MAX), "a read neither waits nor takes a place");
+            assert_eq!(brake.pass(0, 0, u64::MAX), Some(u64::MAX), "a read must not wait or consume budget");
             let before = gone.len();
             gone.extend(std::iter::from_fn(|| brake.next(1)));
-            assert_eq!((gone.len() - before) as u64, expected, "{unapplied} are not applied");
+            assert_eq!((gone.len() - before) as u64, expected, "with {unapplied} unapplied entries");
         }
         assert!(gone.is_sorted());
-        assert!(!brake.has_next(PATIENCE_MS), "a crowd that a stalled disk has kept waiting is a crowd, too");
+        assert!(!brake.has_next(PATIENCE_MS), "the apply limit should still hold after the backend delay expires");
         assert!(brake.has_next(2 * PATIENCE_MS));
     }
 

@@ -1,5 +1,4 @@
-//! The core's thread: member, log and apply, inline. It alone decides; everything that queued while the last sync
-//! ran goes through the next one together.
+//! The core thread, which runs the `Member` state machine and applies entries. All replicated decisions are made here. Requests that arrive during one WAL sync share the next one.
 
 use super::brake::{self, Brake};
 use super::courtesy::{Courtesy, Seen};
@@ -24,20 +23,18 @@ use std::sync::mpsc::RecvTimeoutError;
 use std::time::{Duration, Instant};
 use tracing::{info, warn};
 
-/// Requests taken between two turns: enough for a good group commit, few enough to keep ticks on time.
+/// Maximum number of requests dequeued per event loop iteration: enough for efficient group commit, but few enough to keep ticks on time.
 const BATCH_MAX: usize = 4096;
-/// Changes that came while a checkpoint is written, from which on it does not give way to calls: giving way would make the
-/// calls wait for it later. Bytes; a checkpoint of the usual size has 4 MiB.
+/// Bytes of new changes above which a running flush is no longer throttled, because throttling would only stall writes later. A typical flush is 4 MiB.
 const BEHIND: usize = 16 << 20;
-/// The same of a defragmentation, which keeps checkpoints waiting: at 512 MiB writes are refused.
+/// Bytes of new changes above which a running defragmentation is no longer throttled. It blocks flushes, and writes are rejected at 512 MiB.
 const DEFRAGMENTS_BEHIND: usize = 128 << 20;
-/// What a compaction's sweep counts against the share of long work, where it has time. With the whole share, on one busy processor,
-/// the p99 of puts was a fifth above that of the calm.
+/// Factor by which a low-priority compaction pass is charged against the background CPU share. With the full share on one busy CPU, put p99 latency was 20% above the baseline.
 const LEISURE_WEIGHT: u32 = 2;
-/// How long a member that was removed still runs.
+/// How long a member keeps running after it is removed from the cluster.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
 
-/// What the core's thread is told.
+/// A message to the core thread.
 #[derive(Debug)]
 pub enum Message {
     Call {
@@ -46,26 +43,26 @@ pub enum Message {
         request: server::Request,
     },
     Checkpointed(Box<server::member::CheckpointDone>),
-    /// The log's writer did what it was given.
+    /// The WAL thread finished a batch of tasks.
     Logged(Box<Logged>),
-    /// What the other members say their versions are.
+    /// The server versions that the peers reported.
     Versions(BTreeMap<u64, Option<String>>),
-    /// Peers have something; it is in their own queue.
+    /// Wakes the core thread because its separate peer queue has input.
     Peers,
-    /// This member's data differs from the others'; 0 when it is not known whose does.
+    /// Raise the CORRUPT alarm for this member ID, which is 0 if the corrupt member cannot be identified.
     Corrupt(u64),
     CapturePrev(bool),
     Stop,
 }
 
-/// Where outputs go.
+/// The core thread's state: the member, and the channels to which its outputs are dispatched.
 pub struct Core {
     pub member: Member<Ticket>,
     pub log: Log,
     pub peers: Peers,
     pub forwarder: Forwarder,
     pub inbox: queue::Receiver<Message>,
-    /// To itself: for what gets a thread later.
+    /// A sender to the core's own inbox, for threads and tasks that it starts later.
     pub own: Inbox,
     pub shared: Arc<Shared>,
     pub readers: Readers,
@@ -74,26 +71,25 @@ pub struct Core {
     pub checkpointer: crossbeam_channel::Sender<Box<server::member::CheckpointJob>>,
     pub clock: Clock,
     pub meter: Meter,
-    /// Of calls, by a compaction.
+    /// Tracks request activity in order to throttle key index compaction.
     pub seen: Seen,
-    /// After a step of a compaction, unless something comes: the network may want this processor.
+    /// How long to sleep after a compaction step, so that network threads can use the CPU. A new message ends the sleep.
     pub nap: Duration,
-    /// Writes that wait for the page store, or for apply.
+    /// Writes that are delayed until the backend or apply catches up.
     pub brake: Brake<(Ticket, Who, Request)>,
     pub first_election: FirstElection,
-    /// Gate `StopGRPCServiceOnDefrag`: a member that defragments asks balancers to send others elsewhere.
+    /// Feature gate `StopGRPCServiceOnDefrag`: reports NOT_SERVING during defragmentation, so that load balancers avoid this member.
     pub ill_while_defragmenting: bool,
-    /// How long a leader that stops waits for its successor.
+    /// How long a leader waits for its leadership transfer at shutdown.
     pub hand_over_ms: u64,
-    /// What is looked at before it ends.
+    /// The `ETCD_VERIFY` checks to run at shutdown.
     pub verify: Verify,
 }
 
 impl Core {
-    /// Runs until told to stop, beginning with what came out before the threads stood. A fatal error ends the process:
-    /// nothing may be answered after it.
+    /// Runs the event loop until `Message::Stop`, after first dispatching the `outputs` produced during startup. A fatal error exits the process, because no response may be sent after it.
     pub fn run(mut self, mut outputs: Vec<Output<Ticket>>) {
-        // Metrics are right when the member is said to be ready: reads may be served without a first round here.
+        // Publish metrics before announcing readiness, because reads can be served before the first loop iteration.
         self.meter.stand(&self.member, &self.shared);
         self.deliver(&mut outputs);
         loop {
@@ -107,7 +103,7 @@ impl Core {
             die(&e);
         }
         self.peers.stop();
-        // Who puts something in now is told that nobody takes it.
+        // Drop the inbox, so that further requests fail immediately.
         let Core { member, log, shared, readers, inbox, verify, .. } = self;
         drop(inbox);
         if let Err(e) = log.rejoin().and_then(|log| member.stop_and_verify(log, verify, &mut outputs)) {
@@ -119,15 +115,13 @@ impl Core {
             }
         }
         if verify.any() {
-            info!("verification of the state and of its files successful at the end");
+            info!("verification of state and data files successful at shutdown");
         }
         drop(readers);
         shared.leader.send_replace(false);
     }
 
-    /// A leader that stops names its successor, the voter that it has been connected to for longest (etcd
-    /// `TransferLeadership`), and works on until that one leads, or for an election timeout: then the others find one. What
-    /// came meanwhile is the successor's.
+    /// Transfers leadership at shutdown to the longest-connected voter (etcd `TransferLeadership`), and forwards the proposals that arrive meanwhile. Gives up after an election timeout, leaving the peers to hold an election.
     fn hand_over(&mut self, outputs: &mut Vec<Output<Ticket>>) -> Result<(), Fatal> {
         let (own, _) = self.member.identity();
         let now = self.clock.now_ms();
@@ -154,7 +148,7 @@ impl Core {
         Ok(())
     }
 
-    /// Works and delivers without waiting for anything to come.
+    /// Steps the member and dispatches its outputs without waiting for input.
     fn deliver_now(&mut self, outputs: &mut Vec<Output<Ticket>>) -> Result<(), Fatal> {
         self.work()?;
         self.member.take_outputs(outputs);
@@ -162,12 +156,12 @@ impl Core {
         Ok(())
     }
 
-    /// Waits for the checkpoint that is being written; whoever asks meanwhile is told that the server stopped.
+    /// Waits for the running flush job at shutdown. Requests that arrive meanwhile fail with "server stopped".
     fn last_job(&mut self, outputs: &mut Vec<Output<Ticket>>) -> Result<(), Fatal> {
         for (ticket, ..) in self.brake.end() {
             ticket.answer(Err(api::Error::Stopped));
         }
-        // No turn will.
+        // Finish any partially applied entry here, because the event loop has ended.
         self.member.apply_whole()?;
         while self.member.checkpoint_runs() {
             self.write()?;
@@ -193,8 +187,7 @@ impl Core {
         self.write()
     }
 
-    /// Sends what peers are to be sent, and hands over what is to be logged. A leader's messages go first: they leave while
-    /// its own log is being synced.
+    /// Sends peer messages, then submits WAL tasks. This order lets a leader replicate in parallel with its own WAL sync.
     fn write(&mut self) -> Result<(), Fatal> {
         self.peers.send(self.member.take_messages());
         if let Some(done) = self.log.take(self.member.take_log_tasks())? {
@@ -203,14 +196,14 @@ impl Core {
         Ok(())
     }
 
-    /// Works until nothing is left that does not wait for others.
+    /// Steps the member until its remaining work is blocked on other threads or peers.
     fn work(&mut self) -> Result<(), Fatal> {
         let begun = Instant::now();
         self.meter.begin();
         if let Some(log) = self.log.here() {
             self.member.turn_with(log)?;
             self.meter.turned(&self.member, begun.elapsed(), true, self.shared.slow_apply);
-            // Who joins answers a leader before its log says that there is one.
+            // A joining member must respond to the leader even before it has applied the entries that add its peers.
             self.peers.send(self.member.take_messages());
             return Ok(());
         }
@@ -224,7 +217,7 @@ impl Core {
             Input::Message(message) => self.receive(message),
             Input::Process { message, taken } => {
                 self.receive(message);
-                // A sender that went away is fine.
+                // Ignore the error if the sender has stopped waiting.
                 drop(taken.send(Ok(())));
             }
             Input::Unreachable(peer) => self.member.report_unreachable(peer),
@@ -239,8 +232,7 @@ impl Core {
         }
     }
 
-    /// This member was removed from its cluster: it stops, but not before its peers have heard what it had to say (etcd
-    /// waits as long).
+    /// Schedules a shutdown after this member was removed from the cluster. As in Go etcd, a short delay lets its last messages reach the peers.
     fn removed(&self) {
         if self.shared.removed.swap(true, Ordering::AcqRel) {
             return;
@@ -250,7 +242,7 @@ impl Core {
         let stop = || {
             std::thread::sleep(REMOVED_WAIT);
             if let Err(e) = rustix::process::kill_process(rustix::process::getpid(), rustix::process::Signal::TERM) {
-                die(&Fatal::new(format!("the removed member can't stop itself: {e}")));
+                die(&Fatal::new(format!("failed to send SIGTERM to stop the removed member: {e}")));
             }
         };
         if let Err(e) = super::spawn("removed", stop) {
@@ -258,7 +250,7 @@ impl Core {
         }
     }
 
-    /// Whoever came, went or moved: the transport follows, and the log gets its own thread when the first peer comes.
+    /// Updates the transport after a membership change, and moves the WAL to its own thread when the first peer is added.
     fn follow_members(&mut self) {
         let applied = self.member.applied().clone();
         self.peers.follow(&applied);
@@ -279,7 +271,7 @@ impl Core {
             true => Duration::ZERO,
             false => Duration::from_millis(self.member.next_tick_ms().saturating_sub(before)).max(nap),
         };
-        // Only while it waits: a core that hangs on its disk must not seem to serve.
+        // Let reads bypass the core only while it is idle. A core that is blocked on its disk must not appear to be serving.
         self.shared.at_rest.store(self.member.is_alone_and_current(), Ordering::SeqCst);
         let first = self.inbox.recv_timeout(wait);
         self.shared.at_rest.store(false, Ordering::SeqCst);
@@ -294,7 +286,7 @@ impl Core {
         let now = self.clock.now_ms();
         let inputs: Vec<Input> = self.peers.take().take(BATCH_MAX).collect();
         inputs.into_iter().for_each(|input| self.hear(input));
-        // What peers and the log's writer say may commit many entries at once.
+        // Refresh the apply backlog, because a peer message or a WAL sync can commit many entries at once.
         self.brake.look_at_apply(self.member.apply_gap());
         for message in first.into_iter().chain(self.inbox.try_iter().take(BATCH_MAX)) {
             match message {
@@ -331,9 +323,9 @@ impl Core {
             metrics::COMPACTION_PAUSE.observe(took.as_secs_f64() * 1000.0);
             self.nap = self.seen.nap_of_the_core(took, begun + took, &self.shared.calls);
         }
-        // Before somebody is told that a defragmentation is over.
+        // Update the health status before a client learns that its defragmentation has finished.
         self.tell_health();
-        // Keepalives, refusals and the like rest on nothing that this turn makes durable.
+        // Send the responses that do not depend on the upcoming WAL sync, such as keepalives and rejections.
         self.member.take_outputs(outputs);
         self.deliver(outputs);
         self.deliver_now(outputs)?;
@@ -356,7 +348,7 @@ impl Core {
         self.shared.is_behind.store(is_behind, Ordering::Relaxed);
     }
 
-    /// Writes that need not wait any longer.
+    /// Submits the delayed writes that backpressure now allows.
     fn let_go_on(&mut self, now: u64) {
         if self.brake.holds_none() {
             return;
@@ -367,7 +359,7 @@ impl Core {
         }
     }
 
-    /// gRPC health of service "".
+    /// Updates the overall gRPC health status.
     fn tell_health(&self) {
         let defragments = self.ill_while_defragmenting && self.member.is_defragmenting();
         let healthy = !defragments;
@@ -376,10 +368,10 @@ impl Core {
         }
     }
 
-    /// Answers go first: the hub's thread, once woken, takes processor and network for as long as there are watchers.
+    /// Dispatches the member's outputs. Responses go before watch events, because fanning events out to many watchers occupies the CPU and the network.
     fn deliver(&mut self, outputs: &mut Vec<Output<Ticket>>) {
         let (mut published, mut changed) = (Vec::new(), false);
-        // A token is known before the state that shows its entry applied; what ends tokens stays where it was among them.
+        // Apply token changes first, in their original order, so that a token is known before the published state shows its entry as applied.
         for output in outputs.extract_if(.., |output| matches!(output, Output::Tokens(_))) {
             if let Output::Tokens(change) = output {
                 self.shared.auth.change(change);
@@ -394,7 +386,7 @@ impl Core {
                         self.readers.run(Job::Read { ticket, who, request });
                     }
                 }
-                // They went first.
+                // Token changes were handled above.
                 Output::Tokens(_) => {}
                 Output::Snapshot { ticket: Ticket::Image(out) } => {
                     let applied = self.member.applied();
@@ -408,7 +400,7 @@ impl Core {
                 }
                 Output::Checkpoint(job) => {
                     if self.checkpointer.send(job).is_err() {
-                        die(&Fatal::new("the checkpointer's thread ended"));
+                        die(&Fatal::new("the backend flush thread exited unexpectedly"));
                     }
                 }
                 Output::Serving => {
@@ -426,7 +418,7 @@ impl Core {
                 }
                 Output::AskVersions => self.forwarder.ask_versions(self.own.clone()),
                 Output::Removed => self.removed(),
-                // Who asks for a peer has asked the wrong one.
+                // Never forward a forwarded request.
                 Output::Forward { ticket: ticket @ Ticket::Then(_), .. } => {
                     ticket.answer(Err(api::Error::NotLeader));
                 }
@@ -443,7 +435,7 @@ impl Core {
     }
 }
 
-/// The thread that writes checkpoints, one at a time.
+/// Runs the flush thread, which executes flush jobs one at a time.
 pub fn checkpointer(
     jobs: &crossbeam_channel::Receiver<Box<server::member::CheckpointJob>>,
     inbox: &Inbox,
@@ -488,8 +480,8 @@ pub fn checkpointer(
     }
 }
 
-/// The disk failed, or state is corrupt: no reply, no retry.
+/// Logs a disk failure or corruption and exits the process, without responding to clients or retrying.
 pub fn die(e: &Fatal) -> ! {
-    super::events::with_backend_path(Note::new(Level::Fatal, "the member stops").text("error", &e.to_string())).log();
+    super::events::with_backend_path(Note::new(Level::Fatal, "stopping member after a fatal error").text("error", &e.to_string())).log();
     std::process::exit(1);
 }

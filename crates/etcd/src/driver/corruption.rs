@@ -22,7 +22,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep_until};
 use tracing::{error, info, warn};
 
-/// Asks peers for their hashes.
+/// Fetches the peers' KV hashes for corruption checks.
 pub struct Checker {
     own: u64,
     cluster: u64,
@@ -32,19 +32,19 @@ pub struct Checker {
     timeout: Duration,
 }
 
-/// Answers by member; `None` of one that gave none.
+/// Hashes by peer ID; `None` for a peer that did not return one.
 type Answers = BTreeMap<u64, Option<PeerHash>>;
 
 impl Checker {
-    /// `limit`: how long a peer may take (etcd `ReqTimeout`).
+    /// Creates a checker that waits up to `timeout` for each peer (etcd `ReqTimeout`).
     ///
     /// # Errors
-    /// The system refused what a runtime needs.
+    /// The tokio runtime could not be created.
     pub fn new((own, cluster): (u64, u64), connector: Arc<dyn Connector>, limit: Duration) -> Result<Checker, Fatal> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
-            .map_err(|e| Fatal::new(format!("cannot check members' data: {e}")))?;
+            .map_err(|e| Fatal::new(format!("cannot start the corruption checker: {e}")))?;
         let asker = Asker::new(connector, limit, limit);
         Ok(Checker { own, cluster, asker, runtime, timeout: limit })
     }
@@ -82,8 +82,7 @@ impl Checker {
         if !differing.is_empty() {
             let ids: Vec<String> = differing.into_iter().map(hex).collect();
             return Err(Fatal::new(format!(
-                "{} found data inconsistency with peers (at revision {}, with {}): find out which is right; then remove the \
-                 other, clear its data directory and add it again",
+                "{} found data inconsistency with peers (at revision {}, with {}): determine which member is corrupt, then remove it, clear its data directory and add it again",
                 hex(self.own),
                 own.revision,
                 ids.join(", ")
@@ -148,7 +147,7 @@ fn note_failure(own: u64, url: &Url, revision: i64, e: &Unanswered) {
     warn!(local_member_id = hex(own), requested_revision = revision, remote_peer_endpoint = %url, error = %e, "{what}");
 }
 
-/// Of the newest revision.
+/// Computes the local KV hash at the current revision.
 fn hash(applied: &Applied, pace: &dyn Fn(usize)) -> Result<KvHash, Fatal> {
     applied.hash_kv(0, pace).map_err(|e| Fatal::new(format!("cannot hash the member's data: {e}")))
 }
@@ -157,20 +156,20 @@ fn hex(id: u64) -> String {
     format!("{id:x}")
 }
 
-/// The checks that a leader repeats.
+/// Runs the leader's periodic corruption checks.
 struct Watchman {
     checker: Checker,
     shared: Arc<Shared>,
     core: Inbox,
     courtesy: Courtesy,
-    /// Compactions up to this revision were the same everywhere.
+    /// The latest compact revision whose hash matched on all members.
     checked: i64,
 }
 
-/// Starts the thread, if the configuration asks for a check.
+/// Starts the corruption check thread if a periodic check is enabled.
 ///
 /// # Errors
-/// The operating system gave no thread.
+/// The thread could not be spawned.
 pub fn start(config: &Config, checker: Checker, shared: &Arc<Shared>, core: &Inbox) -> Result<(), Fatal> {
     let data = Some(config.corrupt_check_time).filter(|every| !every.is_zero());
     let every = u64::try_from(config.compact_hash_check_time).unwrap_or(0);
@@ -190,12 +189,12 @@ pub fn start(config: &Config, checker: Checker, shared: &Arc<Shared>, core: &Inb
         let courtesy = Courtesy::new(shared.clone());
         Watchman { checker, shared, core, courtesy, checked: 0 }.watch(data, compactions);
     };
-    // It ends with the process.
+    // The thread is detached and runs until the process exits.
     background("corruption".into(), watch).map(drop).map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))
 }
 
 impl Watchman {
-    /// `data` and `compactions`: how often each is compared, if at all.
+    /// Runs the full hash check every `data` and the compaction hash check every `compactions`. `None` disables a check.
     fn watch(mut self, data: Option<Duration>, compactions: Option<Duration>) {
         let from_now = |every: Option<Duration>| every.map(|every| Instant::now() + every);
         let (mut data_at, mut compactions_at) = (from_now(data), from_now(compactions));
@@ -260,18 +259,18 @@ impl Watchman {
         Ok(())
     }
 
-    /// Waits until this member has applied all that anybody had when it was asked.
+    /// Performs a linearizable read, so that this member has applied everything committed before the call.
     fn catch_up(&self) -> Result<(), Fatal> {
         let (out, done) = oneshot::channel();
         let ticket = Ticket::then(move |outcome| drop(out.send(outcome.map(drop))));
         let request = Request::MemberList(pb::MemberListRequest { linearizable: true });
-        let failed = |e: String| Fatal::new(format!("cannot read: {e}"));
+        let failed = |e: String| Fatal::new(format!("linearizable read failed: {e}"));
         self.core.send(Message::Call { ticket, who: Who::Member, request }).map_err(|e| failed(e.to_string()))?;
         let outcome = self.checker.runtime.block_on(done).map_err(|e| failed(e.to_string()))?;
         outcome.map_err(|e| failed(e.to_string()))
     }
 
-    /// Compares the hashes of finished compactions, the newest that all members have.
+    /// Compares the hashes of the newest finished compaction that all members have.
     fn check_compactions(&mut self) -> Result<(), Fatal> {
         let applied = self.shared.applied.load_full();
         let mut hashes: Vec<KvHash> =
@@ -331,7 +330,7 @@ impl Watchman {
         Ok(())
     }
 
-    /// The core is gone only when the process ends.
+    /// Raises the CORRUPT alarm for `member`. Sending fails only during shutdown, so errors are ignored.
     fn alarm(&self, member: u64) {
         drop(self.core.send(Message::Corrupt(member)));
     }

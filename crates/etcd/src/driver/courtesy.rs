@@ -1,17 +1,14 @@
-//! Long work gives way to short work.
+//! Throttles background work so that it does not add latency to client requests.
 //!
-//! A lower priority is not enough where processors are short: the system lets a thread run on until its slice or the
-//! next tick of its clock ends, some 4 ms, while a call that takes 100 µs waits. So long work is done in stretches, and sleeps
-//! between them:
+//! A lower thread priority is not enough when CPUs are scarce: the kernel lets a thread run for about 4 ms while a 100 µs request waits. Background work therefore runs in short time slices and sleeps between them:
 //!
-//! | calls | after a stretch it sleeps |
+//! | request activity | sleep after each slice |
 //! |---|---|
-//! | none lately | not at all |
-//! | now and then | as long as it worked |
-//! | with each stretch | so long that all long work together has one part in [`SHARE`] of the processors, if that is longer; then the next stretch is a short one |
+//! | none recently | none |
+//! | occasional | as long as the slice |
+//! | during every slice | at least as long as the slice, and enough to limit all background work to 1/[`SHARE_DIVISOR`] of the CPUs; if that limit applies, the next slice is shorter |
 //!
-//! Work is what the thread had of a processor. On a busy one it waits longer than it works; who slept for that as well would
-//! hardly come on.
+//! Slices are measured in thread CPU time. On a busy CPU a thread waits longer than it runs, and sleeping for that time too would starve it.
 
 use super::Shared;
 use std::cell::Cell;
@@ -19,48 +16,47 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Work in one go: how long a call may wait for it.
+/// CPU time that background work runs before yielding, which bounds how long it can delay a request.
 const STRETCH: Duration = Duration::from_micros(100);
-/// … and beside calls that follow each other closely, of which each would meet several. The work then takes a quarter to a half longer.
+/// Background time slice under continuous requests, each of which may wait for several slices. It slows background work by 25 to 50%.
 const SHORT_STRETCH: Duration = Duration::from_micros(35);
-/// Who wakes so much too late shares a processor that is never idle: calls wait for each other there, and short stretches would starve him.
+/// Oversleeping by more than this means the CPU is saturated. Requests then mostly wait for each other, and short slices would starve background work.
 const LATE: Duration = Duration::from_micros(500);
-/// Calls are about for so long after one was seen: who waits for this very processor can't show that he does.
+/// How long to keep throttling after the last observed request. A request that is waiting for this CPU cannot record its activity.
 const ABOUT: Duration = Duration::from_millis(5);
-/// A nap at most: however many threads have long work, each comes on.
+/// Maximum sleep between time slices, so that every background thread makes progress.
 const NAP_MAX: Duration = Duration::from_millis(2);
-/// Beside calls that follow each other closely, long work has one part in so many of the processors.
+/// Under continuous requests, all background work together gets 1/N of the CPU time.
 const SHARE: u32 = 8;
-/// Bytes of work between two looks at the clock: some 10 µs.
+/// Bytes to process between reads of the CPU clock; about 10 µs of work.
 const LOOK: usize = 4 << 10;
-/// What a step takes beside its bytes, as bytes.
+/// Fixed cost of one unit of background work, expressed as an equivalent number of bytes.
 const STEP: usize = 128;
 
-/// What calls and long work know of each other.
+/// The process-wide request activity counter and the CPU budget for background work.
 #[derive(Debug)]
 pub struct Calls {
-    /// How often something was done for calls.
+    /// Incremented whenever a thread handles client requests.
     count: AtomicU64,
-    /// Until then long work has had its share; ns after `start`. No lock: its holder might wait for a processor.
+    /// Time until which the background CPU budget is used up, in nanoseconds after `start`. It is an atomic because a lock holder could be descheduled.
     spent_until: AtomicU64,
     start: Instant,
     processors: u32,
 }
 
 impl Calls {
-    /// Of a process that may run on so many processors, at least one.
+    /// Creates the tracker for a process that can use `cpus` CPUs, which must be at least 1.
     pub fn new(processors: usize) -> Calls {
         let processors = u32::try_from(processors).unwrap_or(u32::MAX);
         Calls { count: AtomicU64::new(0), spent_until: AtomicU64::new(0), start: Instant::now(), processors }
     }
 
-    /// Something was done.
+    /// Records that a client request is being handled.
     pub fn count(&self) {
         self.count.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts work that has just ended against the share; how long until there is more of that. It leaves no debt that reaches
-    /// further `ahead`.
+    /// Charges `cpu_time` to the background budget, and returns the time until budget is available again. The charge extends the debt at most `max_debt` beyond `now`.
     fn spend(&self, worked: Duration, now: Instant, ahead: Duration) -> Duration {
         let nanos = |time: Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         let now = nanos(now - self.start);
@@ -74,26 +70,26 @@ impl Calls {
     }
 }
 
-/// What one thread has seen of calls.
+/// One thread's view of recent request activity.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Seen {
     count: u64,
-    /// When the count was last seen to have grown.
+    /// When this thread last saw the request counter increase.
     at: Option<Instant>,
 }
 
 impl Seen {
-    /// What was done for calls so far is past.
+    /// Creates an observer that ignores all earlier request activity.
     pub fn new(calls: &Calls) -> Seen {
         Seen { count: calls.count.load(Ordering::Relaxed), at: None }
     }
 
-    /// How long to sleep after a stretch of work that ends `now`, and counts `weight` times against the share.
+    /// Returns how long to sleep after a time slice that ends `now`. The slice is charged `weight` times to the background budget.
     fn nap(&mut self, worked: Duration, weight: u32, now: Instant, calls: &Calls) -> Duration {
         self.nap_owing(worked, now, calls, || calls.spend(worked * weight, now, NAP_MAX))
     }
 
-    /// The same of a thread that any call wakes: others would pay for all that it owes, so it owes one stretch at most.
+    /// Returns how long the core thread should sleep after background work. Any request wakes it early, and other threads would pay its debt, so the debt is capped at one time slice.
     pub fn nap_of_the_core(&mut self, worked: Duration, now: Instant, calls: &Calls) -> Duration {
         self.nap_owing(worked, now, calls, || calls.spend(worked, now, STRETCH * (SHARE - 1)))
     }
@@ -119,13 +115,13 @@ impl Seen {
     }
 }
 
-/// One thread's long work.
+/// Throttles the background work of one thread.
 pub struct Courtesy {
     shared: Arc<Shared>,
     bytes: Cell<usize>,
-    /// What the thread had worked when its stretch began.
+    /// The thread's CPU time at the start of the current time slice.
     since: Cell<Duration>,
-    /// How long that may be.
+    /// Length of the current time slice.
     stretch: Cell<Duration>,
     seen: Cell<Seen>,
     weight: Cell<u32>,
@@ -144,7 +140,7 @@ impl Courtesy {
         }
     }
 
-    /// A piece of work begins.
+    /// Resets the throttle at the start of a job.
     pub fn begin(&self) {
         self.bytes.set(0);
         self.since.set(worked());
@@ -152,12 +148,12 @@ impl Courtesy {
         self.weight.set(1);
     }
 
-    /// This piece of work counts so many times against the share: it makes work for threads that do not give way.
+    /// Charges the current job `weight` times its CPU time, for example because it causes work on unthrottled threads.
     pub fn weigh(&self, weight: u32) {
         self.weight.set(weight);
     }
 
-    /// A step of so many bytes was done. May sleep.
+    /// Records that `bytes` were processed. May sleep if the time slice is used up.
     pub fn step(&self, bytes: usize) {
         self.bytes.set(self.bytes.get() + bytes + STEP);
         if self.bytes.get() < LOOK {
@@ -178,12 +174,12 @@ impl Courtesy {
     }
 }
 
-/// After one in which a thread `worked`, and a `nap` that `took` so long.
+/// Returns the length of the next time slice, given the last slice's `cpu_time`, the requested `sleep`, and how long that sleep `took`.
 fn next_stretch(worked: Duration, nap: Duration, took: Duration) -> Duration {
     if nap > worked && took < nap + LATE { SHORT_STRETCH } else { STRETCH }
 }
 
-/// Processor time that this thread has had.
+/// Returns the CPU time that the calling thread has consumed.
 fn worked() -> Duration {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), u32::try_from(time.tv_nsec).unwrap_or_default())
@@ -199,12 +195,12 @@ mod tests {
     fn work_sleeps_the_longer_the_closer_calls_follow_each_other() {
         let (calls, mut seen) = (Calls::new(1), Seen::default());
         let mut nap = |after| seen.nap(WORK, 1, calls.start + Duration::from_micros(after), &calls);
-        assert_eq!(nap(1000), Duration::ZERO, "nobody calls");
+        assert_eq!(nap(1000), Duration::ZERO, "no sleep without requests");
         calls.count();
         assert_eq!(nap(1100), WORK * (SHARE - 1));
-        // Nothing was done for anybody: he may wait for this processor.
+        // No new request was recorded, but one may be waiting for this CPU.
         assert_eq!(nap(5000), WORK);
-        assert_eq!(nap(6200), Duration::ZERO, "and then he may not");
+        assert_eq!(nap(6200), Duration::ZERO, "no sleep after the activity window");
     }
 
     #[test]
@@ -225,7 +221,7 @@ mod tests {
         }
     }
 
-    /// Processors' worth that so many threads have beside a stream of calls, if nothing but their naps holds them up.
+    /// Returns how many CPUs `threads` background threads use under continuous requests, if only throttling limits them.
     fn taken(processors: usize, threads: usize) -> f64 {
         const STRETCHES: u32 = 10_000;
         let calls = Calls::new(processors);
@@ -245,7 +241,7 @@ mod tests {
             [(1, 1, share), (1, 2, share), (2, 3, 2.0 * share), (64, 4, 4.0 * 0.5), (1, 50, 50.0 * least)]
         {
             let taken = taken(processors, threads);
-            assert!((taken / expected - 1.0).abs() < 0.05, "{threads} threads on {processors} processors took {taken}");
+            assert!((taken / expected - 1.0).abs() < 0.05, "{threads} threads on {processors} CPUs used {taken} CPUs");
         }
     }
 
@@ -259,13 +255,13 @@ mod tests {
             core.nap_of_the_core(3 * WORK, now, &calls);
         }
         assert_eq!(Seen::default().nap(WORK, 1, now, &calls), WORK * (2 * SHARE - 1));
-        assert_eq!(Seen::new(&calls).nap(WORK, 1, now, &calls), Duration::ZERO, "those calls were before its time");
+        assert_eq!(Seen::new(&calls).nap(WORK, 1, now, &calls), Duration::ZERO, "a new observer should ignore earlier requests");
     }
 
     #[test]
     fn waiting_is_no_work() {
         let before = worked();
         std::thread::sleep(Duration::from_millis(50));
-        assert!(worked() - before < Duration::from_millis(25), "sleeping took processor time");
+        assert!(worked() - before < Duration::from_millis(25), "sleeping was counted as CPU time");
     }
 }

@@ -1,4 +1,4 @@
-//! The operating system's disk, with a stopwatch: metrics know files by their names.
+//! Wraps the real disk to record I/O latency metrics. Files are classified by name.
 
 use super::release::Release;
 use crate::logging::{Level, Note};
@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A disk whose writes and syncs are measured, and where large files are freed gently.
+/// A disk that times writes and syncs, and frees large deleted files incrementally.
 #[derive(Debug)]
 struct Measured {
     disk: SharedDisk,
@@ -18,22 +18,22 @@ struct Measured {
     syncs: bool,
 }
 
-/// The operating system's disk, measured. Without `syncs` nothing is synced (`--unsafe-no-fsync`), and no sync is counted.
+/// Returns the real disk with metrics. If `syncs` is false (`--unsafe-no-fsync`), syncs are neither performed nor counted.
 ///
 /// # Errors
-/// The operating system gave no thread.
+/// The thread that frees deleted files could not be spawned.
 pub fn measured(syncs: bool) -> Result<SharedDisk, Fatal> {
     let release = Release::start().map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))?;
     let disk = if syncs { RealDisk::shared() } else { RealDisk::without_sync() };
     Ok(Arc::new(Measured { disk, release, syncs }))
 }
 
-/// What a file is to the metrics.
+/// The role of a file, which selects its I/O metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Part {
     Log,
     Snapshot,
-    /// A database that another member sent.
+    /// A database snapshot received from the leader.
     Image,
     PageStore,
     Other,
@@ -44,7 +44,7 @@ impl Part {
         let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
         match name.as_ref() {
             "db" => Part::PageStore,
-            // Segments that are not named yet are prepared beside the log.
+            // Preallocated WAL segments are opened under a `.tmp` name.
             name if name.ends_with(".wal") || name.ends_with(".tmp") => Part::Log,
             name if name.contains(".snap.db") => Part::Image,
             name if name.contains(".snap") => Part::Snapshot,
@@ -63,7 +63,7 @@ impl Part {
     }
 }
 
-/// A sync of the log that takes longer is told of: everybody who writes waits for it (etcd's `warnSyncDuration`).
+/// A WAL sync that takes longer than this logs a warning, because all writes wait for it (etcd `warnSyncDuration`).
 const SLOW_SYNC: Duration = Duration::from_secs(1);
 
 fn slow(part: Part, took: Duration) -> Option<Note> {
@@ -79,7 +79,7 @@ struct MeasuredFile {
 }
 
 impl MeasuredFile {
-    /// A `.snap` file is written once, and synced when all of it is there.
+    /// Records the save duration of a `.snap` file. Such a file is synced only once, when it is complete.
     fn saved(&self) {
         if self.part == Part::Snapshot {
             metrics::SNAP_SAVE.observe_seconds(self.opened.elapsed());
@@ -97,7 +97,7 @@ impl MeasuredFile {
     }
 }
 
-/// What came of it, and how long it took.
+/// Runs `work`, records its duration in `histogram`, and returns the result and the duration.
 fn timed<T>(histogram: Option<&Histogram>, work: impl FnOnce() -> io::Result<T>) -> (io::Result<T>, Duration) {
     let begun = Instant::now();
     let outcome = work();

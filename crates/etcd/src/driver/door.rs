@@ -1,4 +1,4 @@
-//! The member as the doors see it.
+//! Implements `rpc::Member`, the interface through which the gRPC and HTTP services reach the member.
 
 use super::auth::{self, Judged};
 use super::post::{self, Home};
@@ -22,7 +22,7 @@ use tokio::sync::{Notify, oneshot, watch};
 /// Added to the request timeout for keepalives, so that the core's more specific errors arrive first.
 const KEEP_ALIVE_GRACE: Duration = Duration::from_secs(1);
 
-/// Hands requests of one network thread to the core's.
+/// Handles the client requests of one network thread, passing them to the core thread or to readers.
 #[derive(Clone)]
 pub struct Door {
     pub inbox: Inbox,
@@ -31,15 +31,14 @@ pub struct Door {
     pub shared: Arc<Shared>,
     pub transport: Transport,
     pub identity: (u64, u64),
-    /// Whose calls these are.
+    /// The network thread that this handler runs on.
     pub home: Home,
-    /// Tells [`Door::wake_core`] that calls wait for a core that sleeps.
+    /// Notifies [`Handler::wake_core`] that requests are queued while the core thread sleeps.
     pub bell: Arc<Notify>,
 }
 
 impl Door {
-    /// Runs on the door's network thread, behind the calls that have come together: woken by the first, the core would take this
-    /// thread's processor, and a turn, for each.
+    /// Wakes the core thread once per batch of requests. This task runs on the network thread after the requests that arrived together. Waking the core for each one would preempt this thread and defeat batching.
     pub async fn wake_core(self: Arc<Door>) {
         loop {
             self.bell.notified().await;
@@ -56,7 +55,7 @@ impl Door {
         }
     }
 
-    /// Lets somebody in. What rests on this member's own state waits until it has caught up after its start.
+    /// Admits a client request. One that is served from local state first waits until the member has caught up after startup.
     fn admit(&self, caller: Caller, mut ticket: Ticket, request: Request) {
         if self.shared.caught_up.load(Ordering::Acquire) || !rests_on_own_state(&request) {
             return self.identify(caller, ticket, request);
@@ -71,7 +70,7 @@ impl Door {
         });
     }
 
-    /// Finds out who calls, which may take until this member knows the token, and then lets him in.
+    /// Authenticates the caller and dispatches the request. May wait for this member to apply the entry that assigned the token.
     fn identify(&self, caller: Caller, mut ticket: Ticket, request: Request) {
         match self.shared.auth.judge(&caller, &self.shared.applied.load()) {
             Judged::Known(who) => self.take(ticket, who, request),
@@ -95,7 +94,7 @@ impl Door {
                     Err(e) => ticket.answer(Err(e)),
                 }
             }
-            // A few compressed bytes may be a million operations: the core has others to serve than who sends those.
+            // Reject oversized transactions before they occupy the core thread, because a small compressed request can hold a million operations.
             Request::Txn(txn) if store::validate::is_oversized(&txn, self.shared.max_txn_ops) => {
                 ticket.answer(Err(api::Error::TooManyOps));
             }
@@ -107,13 +106,12 @@ impl Door {
         }
     }
 
-    /// Whether whatever the newest state says is right: no need to wait for the core, and so for the log. A probe of
-    /// linearizable reads is there to try the core.
+    /// Returns whether the published state can serve this range without waiting for the core thread, and thus the WAL. Linearizable health probes always go through the core, because they are meant to test it.
     fn is_answered_here(&self, range: &pb::RangeRequest, who: &Who) -> bool {
         range.serializable || !matches!(who, Who::Member) && self.shared.at_rest.load(Ordering::SeqCst)
     }
 
-    /// Hashes the password in the request, if there is one, before it goes on.
+    /// Hashes the request's password, if it has one, then sends the request to the core thread.
     fn hash(&self, mut ticket: Ticket, who: Who, request: Request) {
         let Some(password) = auth::new_password(&request).map(str::to_owned) else {
             return self.send(core::Message::Call { ticket, who, request: auth::with_hash(request, None) });
@@ -136,7 +134,7 @@ impl Door {
         });
     }
 
-    /// Asks the core.
+    /// Sends a request to the core thread and waits for the response.
     pub async fn ask(&self, who: Who, request: Request) -> Result<Response, api::Error> {
         let (out, answer) = oneshot::channel();
         let ticket = Ticket::unary(out, self.home);
@@ -181,7 +179,7 @@ impl Door {
         tokio::spawn(async move {
             tokio::select! {
                 outcome = auth::login(&door, request) => drop(out.send(outcome)),
-                // Nobody waits any longer.
+                // The client canceled the request.
                 () = out.closed() => {}
             }
         });
@@ -292,7 +290,7 @@ impl rpc::Member for Door {
 
     fn probe(&self, serializable: bool) -> Answer {
         let (out, answer) = oneshot::channel();
-        // Any key will do.
+        // The probe only needs the read to succeed, so the key is arbitrary.
         let range = pb::RangeRequest {
             key: Bytes::from_static(b"\0"),
             limit: 1,
@@ -307,7 +305,7 @@ impl rpc::Member for Door {
     fn figures(&self) -> Figures {
         let applied = self.shared.applied.load();
         let standing = self.shared.standing.lock().clone();
-        // Subtree counts make it cheap, however many there are.
+        // Counting all keys is cheap because the key index stores subtree counts.
         let all = pb::RangeRequest {
             key: Bytes::from_static(b"\0"),
             range_end: Bytes::from_static(b"\0"),
@@ -354,8 +352,7 @@ fn rests_on_own_state(request: &Request) -> bool {
     }
 }
 
-/// Peer URLs that a member can be reached at, as etcd keeps them: in an order, and without blanks around them, which Go's members
-/// could not read.
+/// Validates the peer URLs of a MemberAdd or MemberUpdate request and normalizes them as Go etcd does: sorted, and without surrounding whitespace, which Go members cannot parse.
 fn with_sorted_urls(mut request: Request) -> Result<Request, api::Error> {
     if let Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: urls, .. })
     | Request::MemberUpdate(pb::MemberUpdateRequest { peer_ur_ls: urls, .. }) = &mut request
@@ -368,7 +365,7 @@ fn with_sorted_urls(mut request: Request) -> Result<Request, api::Error> {
     Ok(request)
 }
 
-/// Cluster and storage version as `GET /version` shows them.
+/// Returns the cluster and storage versions that `GET /version` reports.
 pub fn versions(shared: &Shared) -> (String, String) {
     let applied = shared.applied.load();
     let shown = |version: Option<&str>, unknown: &str| version.unwrap_or(unknown).to_owned();

@@ -1,18 +1,17 @@
-//! `--initial-election-tick-advance`: the first election need not wait for a whole timeout (etcd `adjustTicks`).
+//! Implements `--initial-election-tick-advance`, which shortens the first election after startup (etcd `adjustTicks`).
 //!
-//! A member that has just started does not know whether there is a leader. As soon as it is connected to two others, all but
-//! two ticks of its timeout pass at once: a leader that is there says so within a tick.
+//! A member that has just started does not know whether there is a leader. Once it is connected to two peers, it skips all but two ticks of its election timeout. An existing leader sends a heartbeat within one tick.
 
 use super::peers::Peers;
 
-/// So long peers are waited for (etcd: `ConnReadTimeout`), ms.
+/// How long after startup to wait for peer connections (etcd `ConnReadTimeout`).
 const WAIT_MS: u64 = 5_000;
-/// They are looked for this often, ms.
+/// Interval between checks for connected peers.
 const PACE_MS: u64 = 50;
-/// Fewer connected peers than that change nothing.
+/// Number of connected peers required to fast-forward the election ticks.
 const PEERS_MIN: usize = 2;
 
-/// Whether, and until when, it is to be hastened.
+/// Decides when to fast-forward the election ticks after startup.
 #[derive(Debug)]
 pub struct FirstElection {
     until_ms: u64,
@@ -20,12 +19,12 @@ pub struct FirstElection {
 }
 
 impl FirstElection {
-    /// `on`: the flag.
+    /// Starts waiting for peer connections. `enabled` is the value of `--initial-election-tick-advance`.
     pub fn new(on: bool, now_ms: u64) -> FirstElection {
         FirstElection { until_ms: if on { now_ms + WAIT_MS } else { 0 }, next_ms: now_ms + PACE_MS }
     }
 
-    /// True once at most: now.
+    /// Returns whether to fast-forward the election ticks now. Returns `true` at most once.
     pub fn is_due(&mut self, now_ms: u64, peers: &Peers) -> bool {
         if now_ms < self.next_ms || now_ms >= self.until_ms {
             return false;

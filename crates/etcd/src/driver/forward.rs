@@ -1,8 +1,6 @@
-//! What is asked of other members' peer ports: what only the leader can answer, on behalf of this member's clients (etcd
-//! `LeaseRenew`, `LeaseTimeToLive`, `PromoteMember`), and versions.
+//! Forwards leader-only client requests to the leader's peer port (etcd `LeaseRenew`, `LeaseTimeToLive`, `PromoteMember`), and fetches peer versions.
 //!
-//! A lease's clock is its primary lessor's, the leader's; how far a learner is behind only the leader knows. So these go to
-//! the leader's peer port, again and again until it answers or the time is over: leaders change.
+//! Only the leader tracks lease expiry and learner progress. Because the leader can change, a request is retried until it gets a response or times out.
 
 use super::core::Message;
 use super::{Inbox, Shared, Ticket, spawn};
@@ -21,21 +19,20 @@ use tokio::time::{sleep, timeout};
 /// Maximum number of requests that wait to be forwarded; more fail with `too many requests`. It equals the capacity of the
 /// core's inbox, so that a follower accepts every burst of keepalives that the leader would accept.
 const WAITING_MAX: usize = super::start::INBOX_MAX;
-/// Of those, how many are asked at once: each has a connection of its own meanwhile, and a client may renew thousands of leases in
-/// one go.
+/// Maximum number of concurrently forwarded requests. Each uses its own connection, and a client may renew thousands of leases at once.
 const ASKED_AT_ONCE: usize = 128;
-/// Between two attempts.
+/// Delay between attempts to reach the leader.
 const PACE: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 enum Job {
-    /// A request for the leader, and who waits for its answer.
+    /// Forward a client request to the leader.
     Leader { ticket: Ticket, who: Who, request: Request },
-    /// All other members' versions, for the core.
+    /// Fetch the members' versions and send them to the core thread.
     Versions(Inbox),
 }
 
-/// The way to the leader.
+/// A handle to the thread that forwards requests to the leader.
 #[derive(Clone)]
 pub struct Forwarder {
     jobs: mpsc::UnboundedSender<Job>,
@@ -43,10 +40,10 @@ pub struct Forwarder {
 }
 
 impl Forwarder {
-    /// Starts the thread. `limit`: how long a request may take (etcd `ReqTimeout`).
+    /// Starts the forwarding thread. `limit` is the request timeout (etcd `ReqTimeout`).
     ///
     /// # Errors
-    /// The operating system gave no thread.
+    /// The thread or its runtime could not be created.
     pub fn start(shared: Arc<Shared>, connector: Arc<dyn Connector>, limit: Duration) -> Result<Forwarder, Fatal> {
         let (jobs, mut queue) = mpsc::unbounded_channel::<Job>();
         let runtime = tokio::runtime::Builder::new_current_thread()
@@ -67,23 +64,23 @@ impl Forwarder {
         Ok(Forwarder { jobs, waiting })
     }
 
-    /// Asks the leader.
+    /// Forwards a request to the leader, or rejects it if too many are waiting.
     pub fn run(&self, ticket: Ticket, who: Who, request: Request) {
         if self.waiting.fetch_add(1, Ordering::Relaxed) >= WAITING_MAX {
             self.waiting.fetch_sub(1, Ordering::Relaxed);
             return ticket.answer(Err(api::Error::RequestTooManyRequests));
         }
-        // The thread lives as long as the process.
+        // Sending cannot fail, because the forwarding thread runs until the process exits.
         drop(self.jobs.send(Job::Leader { ticket, who, request }));
     }
 
-    /// Asks all other members for their versions; the core asks every 4 s at most.
+    /// Fetches the members' versions in the background and sends them to `core`. The core requests this only periodically, so it has no queue limit.
     pub fn ask_versions(&self, core: Inbox) {
         drop(self.jobs.send(Job::Versions(core)));
     }
 }
 
-/// Whom to ask, how, and when.
+/// The shared state, HTTP client and concurrency limit that a forwarding task uses.
 struct Leader {
     shared: Arc<Shared>,
     asker: Asker,
@@ -95,7 +92,7 @@ async fn work(job: Job, leader: Leader, limit: Duration, waiting: Arc<AtomicUsiz
     match job {
         Job::Leader { ticket, who, request } => {
             let before = shared.applied.load_full();
-            // A promotion that is asked for again while the first is under way finds no learner.
+            // Give a promotion the whole timeout in one attempt. A retry that overlapped the first attempt would fail because the member is no longer a learner.
             let once = matches!(request, Request::MemberPromote(_));
             let asker = if once { asker.with_timeout(limit) } else { asker };
             let outcome = timeout(limit, ask(&shared, &asker, &turns, &who, &request)).await;
@@ -113,19 +110,19 @@ async fn work(job: Job, leader: Leader, limit: Duration, waiting: Arc<AtomicUsiz
         }
         Job::Versions(core) => {
             let versions = versions(&shared, &asker).await;
-            // An inbox that is full has other worries; the core asks again.
+            // Drop the result if the inbox is full; the core requests the versions again later.
             drop(core.try_send(Message::Versions(versions)));
         }
     }
 }
 
 fn asker(connector: Arc<dyn Connector>) -> Asker {
-    // One attempt is over well before all are.
+    // Keep each attempt well below the request timeout, to leave time for retries.
     let (dial_timeout, timeout) = (Duration::from_secs(1), Duration::from_secs(2));
     Asker::new(connector, dial_timeout, timeout)
 }
 
-/// Each member's server version; of itself, too, which is no news.
+/// Fetches the server version of every member, including this one. An unreachable member maps to `None`.
 async fn versions(shared: &Shared, asker: &Asker) -> BTreeMap<u64, Option<String>> {
     let mut asking = JoinSet::new();
     for member in shared.applied.load().members() {
@@ -143,16 +140,16 @@ async fn versions(shared: &Shared, asker: &Asker) -> BTreeMap<u64, Option<String
     asking.join_all().await.into_iter().collect()
 }
 
-/// Asks until somebody answers; whoever calls sets the limit.
+/// Sends the request to the current leader until it gets a response. The caller must apply a timeout.
 async fn ask(shared: &Shared, asker: &Asker, turns: &Semaphore, who: &Who, request: &Request) -> Outcome {
     loop {
         for url in leader_urls(shared) {
-            let _turn = turns.acquire().await.expect("it is never closed");
+            let _turn = turns.acquire().await.expect("the semaphore is never closed");
             // Boxed, so that the many requests that only wait for a permit stay small.
             match Box::pin(ask_once(shared, asker, &url, who, request)).await {
                 Ok(response) => return Ok(response),
                 Err(Unanswered::Refused(e)) => return Err(e),
-                Err(Unanswered::Failed(why)) => tracing::debug!(error = why, "the leader gave no answer"),
+                Err(Unanswered::Failed(why)) => tracing::debug!(error = why, "failed to forward request to the leader; retrying"),
             }
         }
         sleep(PACE).await;
@@ -173,12 +170,12 @@ async fn ask_once(
     who: &Who,
     request: &Request,
 ) -> Result<Response, Unanswered> {
-    // Of before the answer, as Go's: who reads on from its revision misses nothing.
+    // As in Go etcd, take the header before forwarding, so that a client that watches from its revision misses no events.
     let header = Some(shared.applied.load().header());
     match request {
         Request::LeaseKeepAlive(r) => {
             let ttl = match peer::renew_lease(asker, url, r.id).await {
-                // As the leader's own answer: a lease that is gone has no time left.
+                // Report a missing lease as TTL 0, as the leader does for its own clients.
                 Err(Unanswered::Refused(api::Error::LeaseNotFound)) => 0,
                 other => other?,
             };
@@ -202,7 +199,7 @@ async fn ask_once(
             let header = header.map(|header| pb::ResponseHeader { revision: 0, ..header });
             Ok(Response::MemberPromote(pb::MemberPromoteResponse { header, members }))
         }
-        other => Err(Unanswered::Failed(format!("not for the leader alone: {other:?}"))),
+        other => Err(Unanswered::Failed(format!("request type cannot be forwarded: {other:?}"))),
     }
 }
 

@@ -1,5 +1,4 @@
-//! Whether a leader's heartbeats leave in time (etcd `contention.TimeoutDetector`): followers that wait for one too long look
-//! for another leader.
+//! Detects when the leader sends heartbeats late (etcd `contention.TimeoutDetector`). Late heartbeats can cause followers to start an election.
 
 use api::raft::{Message, MessageType};
 use rpc::metrics;
@@ -7,10 +6,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// Heartbeats of this member.
+/// Tracks the timing of this member's outgoing heartbeats.
 pub struct Heartbeats {
     interval: Duration,
-    /// To whom the last one left, in which term and when. Between two terms nothing is late.
+    /// Term and time of the last heartbeat to each peer. A gap between different terms does not count as late.
     last: BTreeMap<u64, (u64, Instant)>,
 }
 
@@ -19,7 +18,7 @@ impl Heartbeats {
         Heartbeats { interval, last: BTreeMap::new() }
     }
 
-    /// Looks at what is about to leave.
+    /// Inspects outgoing messages, and logs and counts late heartbeats.
     pub fn watch(&mut self, messages: &[Message], now: Instant) {
         for message in messages.iter().filter(|message| message.kind == MessageType::MsgHeartbeat) {
             let Some(exceeded) = self.late(message, now) else { continue };
@@ -34,7 +33,7 @@ impl Heartbeats {
         }
     }
 
-    /// By how much it is.
+    /// Records a heartbeat. If more than two intervals have passed since the previous one, returns the excess.
     fn late(&mut self, message: &Message, now: Instant) -> Option<Duration> {
         let (term, last) = self.last.insert(message.to, (message.term, now))?;
         let exceeded = now.saturating_duration_since(last).checked_sub(2 * self.interval)?;
@@ -56,8 +55,8 @@ mod tests {
         };
         assert_eq!(late(2, 1, 0), None);
         assert_eq!(late(2, 1, 2), None);
-        assert_eq!(late(3, 1, 5), None, "the first to this one");
+        assert_eq!(late(3, 1, 5), None, "the first heartbeat to a peer is never late");
         assert_eq!(late(2, 1, 5), Some(interval));
-        assert_eq!(late(2, 7, 50), None, "it did not lead meanwhile");
+        assert_eq!(late(2, 7, 50), None, "the first heartbeat of a term is never late");
     }
 }

@@ -1,11 +1,8 @@
-//! The watch hub's thread: a put never waits for it. Its input is bounded; when the core finds it full, the changes
-//! are left out and the hub is told later to read them back from history (a gap, never a loss).
+//! The watch hub thread, which delivers events to watchers. Writes never wait for it. If its bounded queue is full, the core drops the changes and later has the hub read them from history, so no event is lost.
 //!
-//! Answers overtake changes on their way here. So a request waits until the hub has seen the state that was published when
-//! it came: who was answered, and then watches, is not told of what he knows.
+//! A write's response can reach the client before its changes reach the hub. A watch request therefore waits until the hub has reached the revision that was published when the request arrived. Otherwise a watch created after a Put returned could receive that Put's event.
 //!
-//! Without streams the hub is told nothing, and sleeps. The first stream makes it look at the published state *after* it
-//! asked to be told: the core, which publishes *before* it looks whether anyone wants to be told, can't slip through.
+//! While there are no streams, the core sends nothing and the hub sleeps. For the first stream, the hub sets `watched` and *then* loads the published state, while the core publishes and *then* reads `watched`. This order ensures that no change is missed.
 
 use super::queue::{Receiver, Sender, queue};
 use super::readers::{Job, Readers};
@@ -24,31 +21,30 @@ use store::watch::{Burst, Effect, HistoryResult, Hub, Input, StreamId};
 use store::{Applied, Change};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
-/// Inputs that may wait for the hub.
+/// Capacity of the watch hub's input queue.
 const INPUT_MAX: usize = 4096;
-/// How often the hub looks whether slow streams took something (etcd retries victims this often).
+/// Interval at which the hub checks whether slow streams have drained. Go etcd retries victim watchers at the same interval.
 const PACE_MS: u64 = 10;
-/// … and how often it looks at the clock when there is nothing of that kind.
+/// Timer interval of the watch hub while no stream is blocked.
 const IDLE_MS: u64 = 50;
-/// … and when there are no streams.
+/// How long the watch hub sleeps while there are no streams.
 const ASLEEP: Duration = Duration::from_secs(3600);
-/// While nobody waits for changes, they gather so long: to be woken for each takes a twentieth of a processor.
+/// How long to let changes accumulate while no synced watcher needs them. Waking for each change would cost 5% of a CPU.
 const DOZE: Duration = Duration::from_millis(2);
-/// Inputs handled before outboxes are looked at again.
+/// Maximum number of inputs that the hub handles before it checks the stream outboxes again.
 const BATCH_MAX: usize = 1024;
-/// Places of a stream's outbox. They must hold what is applied before a network thread has its next turn: a batch of a thousand clients.
-/// With etcd's 128 (`chanBufLen`) watchers whose clients read at once were sent to the history, and were tens of milliseconds late.
+/// Capacity of a watch stream's outbox. It must hold everything applied before the network thread next runs, such as a batch from 1,000 clients. With Go etcd's 128 (`chanBufLen`), even fast watchers became unsynced and lagged by tens of milliseconds.
 pub const OUTBOX_MAX: usize = 1024;
-/// Room in a stream's channel: the hub keeps to [`OUTBOX_MAX`] places for events, answers to requests come on top.
+/// Capacity of a watch stream's response channel: [`OUTBOX_MAX`] for events, plus slots for responses to requests.
 const STREAM_CHANNEL: usize = OUTBOX_MAX + 64;
-/// Requests of one stream on their way to the hub.
+/// Maximum number of requests per watch stream that may be queued for the hub.
 const REQUESTS_MAX: usize = 16;
-/// A stream's requests are taken while its channel has this much room: the client reads its answers.
+/// Free slots that a watch stream's response channel must have before its next request is accepted. This stops a client that sends requests without reading responses.
 const ANSWERS_ROOM: usize = 48;
-/// How long a stream that is not read waits before it looks again.
+/// Polling interval while waiting for a watch client to read its responses.
 const ANSWERS_PACE: Duration = Duration::from_millis(2);
 
-/// What the hub's thread is told.
+/// A message to the watch hub thread.
 #[derive(Debug)]
 pub enum Message {
     Open {
@@ -57,7 +53,7 @@ pub enum Message {
         taken: Arc<AtomicUsize>,
         alive: oneshot::Sender<()>,
     },
-    /// The permit is one of [`REQUESTS_MAX`]. Boxed, or all messages would be as large.
+    /// A client's watch request, holding one of its stream's [`REQUESTS_MAX`] permits. It is boxed to keep the enum small.
     Request {
         stream: StreamId,
         who: Who,
@@ -76,21 +72,21 @@ pub enum Message {
         revision: i64,
         term: u64,
     },
-    /// A completion: there are never more than jobs that the hub gave out.
+    /// The result of a history read. It bypasses the queue limit, because there is only one per job that the hub started.
     History(HistoryResult),
 }
 
-/// The core's and the readers' end.
+/// The handle through which the core and reader threads send changes to the watch hub.
 #[derive(Clone, Debug)]
 pub struct Feed {
     inbox: Sender<Message>,
     gap: Cell<bool>,
-    /// Whether there are streams.
+    /// Whether any watch stream is open.
     watched: Arc<AtomicBool>,
 }
 
 impl Feed {
-    /// Passes a batch's changes on, if there is anyone for whom. The state must be visible to all threads already.
+    /// Sends a batch's changes to the hub if any stream is open. `applied` must already be published to all threads.
     pub fn publish(&self, applied: &Applied, changes: Vec<Change>) {
         fence(Ordering::SeqCst);
         if self.gap.get() || !self.watched.load(Ordering::SeqCst) {
@@ -100,12 +96,12 @@ impl Feed {
         self.gap.set(matches!(self.inbox.try_send(message), Err(TrySendError::Full(_))));
     }
 
-    /// Changes were left out: who watches has to read them from history.
+    /// Records that changes were skipped, so watchers must read them from history.
     pub fn lose(&self) {
         self.gap.set(true);
     }
 
-    /// Tells the hub of a gap once there is room again.
+    /// Notifies the hub of skipped changes, once its queue has capacity again.
     pub fn mend(&self, applied: &Applied) {
         if self.gap.get() {
             let message = Message::Resync { revision: applied.revision(), term: applied.term() };
@@ -113,13 +109,13 @@ impl Feed {
         }
     }
 
-    /// Brings a history read back.
+    /// Sends the result of a history read to the hub.
     pub fn history(&self, result: HistoryResult) {
         drop(self.inbox.send(Message::History(result)));
     }
 }
 
-/// The doors' end: opens streams and passes their requests on.
+/// The handle through which network threads open watch streams and send their requests to the hub.
 #[derive(Clone)]
 pub struct Streams {
     inbox: Sender<Message>,
@@ -139,14 +135,14 @@ impl Streams {
     }
 }
 
-/// Who has a stream.
+/// The credentials of a watch stream's client.
 struct Client {
     caller: Caller,
     shared: Arc<Shared>,
 }
 
 impl Client {
-    /// Asked for each watch anew: tokens end before streams do.
+    /// Authenticates the client. This runs for each watch request, because a token can expire while the stream is open.
     async fn who(&self) -> Who {
         while !self.shared.catch_up().await {}
         match self.caller == Caller::default() {
@@ -165,7 +161,7 @@ async fn forward(
     taken: Arc<AtomicUsize>,
 ) {
     let closed = responses.clone();
-    // Ends when the hub drops the stream: this task's hold on the responses must not keep them open then.
+    // `dropped` completes when the hub drops the stream. This task must then exit, or its sender would keep the response channel open.
     let (alive, mut dropped) = oneshot::channel();
     let permits = Arc::new(Semaphore::new(REQUESTS_MAX));
     if !put(&inbox, Message::Open { stream, responses, taken, alive }).await {
@@ -187,7 +183,7 @@ async fn forward(
                         return;
                     }
                 }
-                // Half-closed by the client: events go on until one side leaves.
+                // The client half-closed the stream. Keep sending events until either side ends it.
                 None => tokio::select! {
                     () = closed.closed() => break,
                     _ = &mut dropped => return,
@@ -198,8 +194,7 @@ async fn forward(
     put(&inbox, Message::Close { stream }).await;
 }
 
-/// Waits until the client has read most of the answers it asked for; `None` when it is gone. Until then it is not read
-/// from either, as in Go etcd.
+/// Waits until the client has read enough responses, then returns a request permit, or `None` if the client disconnected. As in Go etcd, no further requests are read meanwhile.
 async fn admit(permits: &Arc<Semaphore>, responses: &mpsc::Sender<Told>) -> Option<OwnedSemaphorePermit> {
     while responses.capacity() < ANSWERS_ROOM {
         if responses.is_closed() {
@@ -210,7 +205,7 @@ async fn admit(permits: &Arc<Semaphore>, responses: &mpsc::Sender<Told>) -> Opti
     permits.clone().acquire_owned().await.ok()
 }
 
-/// Waits for room without holding the network thread.
+/// Sends a message to the hub, waiting for queue capacity without blocking the network thread. Returns `false` if the hub has stopped.
 async fn put(inbox: &Sender<Message>, mut message: Message) -> bool {
     loop {
         match inbox.try_send(message) {
@@ -224,14 +219,13 @@ async fn put(inbox: &Sender<Message>, mut message: Message) -> bool {
 
 struct Outlet {
     responses: mpsc::Sender<Told>,
-    /// Counted by the transport.
+    /// Number of responses that the transport has consumed since the hub last checked.
     taken: Arc<AtomicUsize>,
-    /// Responses sent and, as far as the hub was told, not yet taken.
+    /// Number of responses sent but not yet known to be consumed.
     outstanding: usize,
-    /// Did not fit: cancellations of many watchers at once, mostly. Never more than the stream has watchers, since its
-    /// requests are taken at the pace of its answers.
+    /// Responses that did not fit in the channel, mostly from canceling many watchers at once. They are bounded by the stream's watcher count, because requests are accepted only as responses drain.
     overflow: VecDeque<Told>,
-    /// Dropped with the outlet.
+    /// Dropping this ends the task that forwards the stream's requests.
     _alive: oneshot::Sender<()>,
 }
 
@@ -240,7 +234,7 @@ impl Outlet {
         Outlet { responses, taken, outstanding: 0, overflow: VecDeque::new(), _alive: alive }
     }
 
-    /// Sends `count` responses.
+    /// Sends one item that counts as `count` responses for flow control.
     fn send(&mut self, told: Told, count: usize) {
         self.outstanding += count;
         self.overflow.push_back(told);
@@ -251,7 +245,7 @@ impl Outlet {
         while let Some(response) = self.overflow.pop_front() {
             match self.responses.try_send(response) {
                 Ok(()) => {}
-                // Its close is on its way.
+                // The client has disconnected, and a `Close` message will follow.
                 Err(mpsc::error::TrySendError::Closed(_)) => self.overflow.clear(),
                 Err(mpsc::error::TrySendError::Full(response)) => return self.overflow.push_front(response),
             }
@@ -259,18 +253,17 @@ impl Outlet {
     }
 }
 
-/// The hub's thread.
+/// The state of the watch hub thread.
 pub struct Runner {
     hub: Hub,
     access: WatchAccess,
     inputs: Receiver<Message>,
     outlets: BTreeMap<u64, Outlet>,
-    /// Those that responses wait in, perhaps.
+    /// IDs of the streams that may have unconsumed responses.
     waiting: BTreeSet<u64>,
-    /// How soon is looked again whether clients took something: at once while they do. A stream may have many more
-    /// watchers that see different things than it has places.
+    /// Current interval for checking whether clients have consumed responses. It drops to 1 ms while they do, because a stream can have many more watchers with distinct events than outbox slots.
     pace_ms: u64,
-    /// When all streams were looked at, ms.
+    /// Time of the last hub tick, which visits all streams.
     looked_ms: u64,
     readers: Readers,
     feed: Feed,
@@ -278,11 +271,11 @@ pub struct Runner {
     shared: Arc<Shared>,
     clock: Clock,
     jitter: u64,
-    /// Requests that came before the changes up to this revision did, in order. As many as there are permits.
+    /// Requests that wait, in order, for the hub to reach the given revision. The per-stream permits bound their number.
     early: VecDeque<(i64, Message)>,
 }
 
-/// Both ends of the hub's inbox.
+/// Creates the watch hub's input queue, and returns its two sending handles and its receiver.
 pub fn channel() -> (Feed, Streams, Receiver<Message>) {
     let (inbox, inputs) = queue(INPUT_MAX);
     let feed = Feed { inbox: inbox.clone(), gap: Cell::new(false), watched: Arc::default() };
@@ -317,18 +310,18 @@ impl Runner {
         }
     }
 
-    /// Runs as long as the process.
+    /// Runs the watch hub's event loop until the process exits.
     pub fn run(mut self) {
         let mut effects = Vec::new();
         loop {
             let message = self.inputs.try_iter().next().or_else(|| self.sleep());
-            // First: an outbox that only seems full would send its watchers to the history.
+            // Account for consumed responses first. An outbox that only appears full would make its watchers unsynced.
             let taken = self.give_credit(&mut effects);
             for message in message.into_iter().chain(self.inputs.try_iter().take(BATCH_MAX)) {
                 self.take(message, &mut effects);
             }
             self.pace_ms = if taken { 1 } else { (2 * self.pace_ms).min(PACE_MS) };
-            // All streams are looked at: with thousands of them not for each put.
+            // Rate-limit ticks, because each one visits all streams and there may be thousands.
             let now_ms = self.clock.now_ms();
             if now_ms >= self.looked_ms + PACE_MS || self.outlets.is_empty() {
                 self.looked_ms = now_ms;
@@ -339,13 +332,13 @@ impl Runner {
         }
     }
 
-    /// Until something comes, or it is time to look at streams.
+    /// Waits for the next message. Returns `None` when it is time to poll the streams.
     fn sleep(&self) -> Option<Message> {
         let message = self.inputs.recv_timeout(self.pace()).ok()?;
         if let Message::Published { .. } = message {
             match self.hub.only_waits_for_history() {
                 true => std::thread::sleep(DOZE),
-                // The answers to these changes have woken a network thread, too. Where both want one processor, answers go first.
+                // These writes also woke a network thread. If it shares this CPU, let it send their responses first.
                 false => std::thread::yield_now(),
             }
         }
@@ -362,12 +355,12 @@ impl Runner {
         metrics::PENDING_EVENTS.set(gauge(self.outlets.values().map(|outlet| outlet.outstanding).sum()));
     }
 
-    /// How long to wait for inputs. Somebody waits for room in an outbox: not long. Nobody: only the clock of progress notifications.
+    /// Returns how long to wait for input: briefly if an outbox may be full, and otherwise until the next progress notification check.
     fn pace(&self) -> Duration {
         if self.outlets.is_empty() {
             return ASLEEP;
         }
-        // Whether an outbox is full of bytes only the hub knows; its watchers are behind as soon as that matters.
+        // Only the hub tracks an outbox's byte limit. Reaching it makes watchers unsynced, so use that as the signal.
         let may_be_full = |outlet: &Outlet| self.hub.has_laggards() || outlet.outstanding >= OUTBOX_MAX;
         let wants_room = self.waiting.iter().filter_map(|id| self.outlets.get(id)).any(may_be_full);
         Duration::from_millis(if wants_room { self.pace_ms } else { IDLE_MS })
@@ -444,7 +437,7 @@ impl Runner {
         }
     }
 
-    /// Asks to be told of changes, and takes in those that it was not told of.
+    /// Subscribes to the core's changes, then advances the hub to the current revision.
     fn wake_up(&mut self, effects: &mut Vec<Effect>) {
         self.feed.watched.store(true, Ordering::SeqCst);
         fence(Ordering::SeqCst);
@@ -452,7 +445,7 @@ impl Runner {
         self.hub.handle(Input::Resync { revision: applied.revision(), term: applied.term() }, effects);
     }
 
-    /// Up to a tenth of the progress interval, different for each stream, so that streams do not tick together.
+    /// Returns a pseudo-random offset of up to a tenth of the progress interval, so that streams do not all send progress notifications at once.
     fn draw_jitter(&mut self) -> u64 {
         self.jitter ^= self.jitter << 13;
         self.jitter ^= self.jitter >> 7;
@@ -460,7 +453,7 @@ impl Runner {
         self.jitter % (self.shared.progress_interval_ms / 10).max(1)
     }
 
-    /// Whether clients took anything.
+    /// Returns flow control credit to the hub for consumed responses. The result is whether there were any.
     fn give_credit(&mut self, effects: &mut Vec<Effect>) -> bool {
         let mut credits = Vec::new();
         let outlets = &mut self.outlets;
@@ -494,7 +487,7 @@ impl Runner {
 
     fn send(&mut self, stream: StreamId, response: pb::WatchResponse) {
         let Some(outlet) = self.outlets.get_mut(&stream.0) else { return };
-        // Answers to requests take another way in Go etcd.
+        // In Go etcd, create and cancel responses take a separate path that does not reach this failpoint.
         let is_answer = response.created || response.canceled;
         if !is_answer {
             failpoint::point!("beforeSendWatchResponse");

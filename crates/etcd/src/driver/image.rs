@@ -18,9 +18,9 @@ use std::time::{Duration, Instant};
 use std::{fmt, io};
 use store::Image;
 
-/// Pinning this many bytes is not worth a copy, unless the quota is near.
+/// A database snapshot that pins fewer backend bytes than this is not copied to a spool file, unless the quota is nearly reached.
 const PINNED_MIN: u64 = 64 << 20;
-/// Snapshots may pin one part in this many of the space left under the quota. The rest absorbs writes during the copy.
+/// Database snapshots may pin 1/N of the space left under the quota. The rest absorbs writes while they are spooled.
 const HEADROOM_PARTS: u64 = 4;
 /// A receiver counts as stalled after this long without a read, which matters only when spool space runs out.
 const STALLED: Duration = Duration::from_millis(500);
@@ -29,10 +29,10 @@ const IDLE_MAX: Duration = Duration::from_secs(300);
 /// Interval between checks while snapshots are open and nothing is committed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Numbers spool files, which have a name only for a moment.
+/// Counter for unique spool file names. The files are unlinked right after creation.
 static SPOOL_FILES: AtomicU64 = AtomicU64::new(0);
 
-/// The open snapshots of a member.
+/// The database snapshots that this member is currently sending.
 pub struct Images {
     /// Directory for spool files. The next start removes leftovers.
     folder: PathBuf,
@@ -66,7 +66,7 @@ struct Limits {
     spool: u64,
 }
 
-/// An open snapshot, to be read in order.
+/// An open database snapshot, which must be read sequentially.
 #[derive(Debug)]
 pub struct Outgoing {
     state: Arc<Mutex<State>>,
@@ -107,13 +107,13 @@ pub fn run_spooler(shared: &Shared) {
 }
 
 impl Images {
-    /// Creates an empty set whose spool files go in `folder`.
+    /// Creates an empty set whose spool files go in `dir`.
     pub fn new(folder: PathBuf) -> Images {
         let (wake, woken) = bounded(1);
         Images { folder, open: Mutex::default(), wake, woken }
     }
 
-    /// Opens a snapshot. Each call of `image` must return the same state of the backend.
+    /// Opens a database snapshot. Each call of `source` must return the same state of the backend.
     pub fn open(&self, image: impl Fn() -> Image) -> Outgoing {
         let (image, spare) = (Arc::new(image()), Some(image()));
         let size = image.len();
@@ -169,7 +169,7 @@ impl Images {
     /// Copies the `rest` bytes from `offset` to a spool file and releases the pages. Returns whether it succeeded.
     fn spool(&self, state: &Mutex<State>, offset: u64, rest: u64) -> bool {
         let disk = RealDisk::shared();
-        // Leave at least as much for the WAL and the backend.
+        // Use at most half of the free disk space, leaving the rest for the WAL and the backend.
         if !disk.available(&self.folder).is_ok_and(|available| available / 2 >= rest) {
             return false;
         }
@@ -312,7 +312,7 @@ mod tests {
         images.enforce(limits, now);
         let mut outcomes = stalled.each_ref().map(is_spooled);
         outcomes.sort();
-        assert_eq!(outcomes, [None, Some(true)], "there is spool space for one");
+        assert_eq!(outcomes, [None, Some(true)], "only one snapshot should fit in the spool space");
 
         let active = [(); 2].map(|()| images.open(|| db.view().image()));
         active.iter().for_each(|snapshot| snapshot.state.lock().last_read = now);

@@ -1,5 +1,4 @@
-//! A leader's database on its way in. It gets its name in the folder of `.snap` files when it is whole and durable; what is
-//! left half-received is removed at the next start, as all that begins with `tmp`.
+//! Receives a database snapshot from the leader. It is written to a temporary file in the snapshot directory and renamed once complete and durable. The next start removes partial files, whose names begin with `tmp`.
 
 use disk::RealDisk;
 use rpc::metrics;
@@ -12,27 +11,28 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-/// Bytes between two syncs. Synced at its end alone, a GiB would keep the log's syncs waiting for seconds.
+/// Bytes to write between syncs of an incoming snapshot. Syncing a GiB at once would block WAL syncs for seconds.
 const SYNC_EVERY: usize = 4 << 20;
 
-/// Two of one index may come at a time: a leader that lost its office and got it again gives up the first, and what is
-/// still on its way of that must not get into the second.
+/// Counter for unique temporary file names. Two transfers with the same index can overlap when a leader is reelected, and late data from the first must not corrupt the second.
 static RECEIVED: AtomicU64 = AtomicU64::new(0);
 
 pub struct Incoming {
-    /// Of its snapshot.
+    /// The raft index of the snapshot.
     index: u64,
     file: File,
     temporary: PathBuf,
     path: PathBuf,
     begun: Instant,
-    /// Bytes since the last sync.
+    /// Bytes written since the last sync.
     unsynced: usize,
 }
 
 impl Incoming {
+    /// Creates the temporary file for the database snapshot at `index`.
+    ///
     /// # Errors
-    /// The folder takes no file.
+    /// The file could not be created in `dir`.
     pub fn create(folder: &Path, index: u64) -> io::Result<Incoming> {
         let temporary = folder.join(format!("tmp.{index}.{}", RECEIVED.fetch_add(1, Ordering::Relaxed)));
         // The file becomes the backend, which holds every key and the password hashes.
@@ -42,20 +42,21 @@ impl Incoming {
         Ok(Incoming { index, file, temporary, path, begun: Instant::now(), unsynced: 0 })
     }
 
-    /// A member of Go that was killed may send a database that is further on than its snapshot says. It can't be installed: what lies
-    /// between would be missing from the log. Its leader sends another when it hears that this one failed.
+    /// Checks that the database's consistent index matches the raft snapshot.
+    ///
+    /// A Go etcd leader that was killed may send a database that is ahead of its raft snapshot. It cannot be installed, because the entries in between would be missing from the WAL. The leader retries when the transfer fails.
     fn check(&self) -> io::Result<()> {
         let stored = store::stored_index(RealDisk::shared(), &self.temporary).map_err(io::Error::other);
         let stored = stored.map_err(failed("read", &self.temporary))?;
         match stored == self.index {
             true => Ok(()),
             false => {
-                Err(io::Error::other(format!("the database is of index {stored}, its snapshot of {}", self.index)))
+                Err(io::Error::other(format!("database snapshot has consistent index {stored}, but its raft snapshot has index {}", self.index)))
             }
         }
     }
 
-    /// Gives it its name.
+    /// Renames the temporary file to its final name and syncs the directory.
     fn keep(&self) -> io::Result<()> {
         std::fs::rename(&self.temporary, &self.path).map_err(failed("rename to", &self.path))?;
         failpoint::point!("snapDBRenameBeforeDirSync");
@@ -98,7 +99,7 @@ impl ImageSink for Incoming {
 
     fn abandon(self: Box<Self>) {
         if let Err(e) = std::fs::remove_file(&self.temporary) {
-            tracing::warn!(error = %e, path = %self.temporary.display(), "cannot remove a half-received database");
+            tracing::warn!(error = %e, path = %self.temporary.display(), "failed to remove partially received database snapshot");
         }
     }
 }

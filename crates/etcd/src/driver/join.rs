@@ -1,10 +1,8 @@
-//! How a member without a log learns which cluster it belongs to (etcd `bootstrapCluster`): it founds one with others, or
-//! joins one that runs.
+//! Determines the cluster of a member that has no WAL yet (etcd `bootstrapCluster`). It either bootstraps a new cluster or joins an existing one.
 //!
 //! ```text
-//! flags, DNS ─► who is named ─┬─ new ──────► this member has not served ─► the initial members
-//!                             │                                     or the registry's ─┘
-//!                             └─ existing ─► who is in it, and in which version ────────► what it has for this member
+//! flags, DNS ─► peer URLs ─┬─ new ──────► optional discovery ─► check not bootstrapped ─► initial members
+//!                          └─ existing ─► fetch members, check version ─► assigned member ID
 //! ```
 
 mod discovery;
@@ -12,7 +10,7 @@ mod others;
 mod running;
 mod srv;
 
-/// What reads bytes from outside, opened to the fuzzer.
+/// Parsers of untrusted input, exposed for fuzzing.
 #[doc(hidden)]
 pub mod decoders {
     pub use super::discovery::founders_of;
@@ -27,22 +25,22 @@ use rpc::peer::{Connector, MemberInfo};
 use server::member::{Beginning, Founder};
 use std::sync::Arc;
 
-/// The names that an address has. May block.
+/// Returns a reverse DNS lookup function. Calling that function may block.
 pub fn names_of() -> tls::NamesOf {
     Arc::new(|address| dns::Resolver::system().names(address))
 }
 
-/// How this member's log begins, and whom to talk to before the log says it.
+/// The initial cluster for a new WAL, and the peers to contact until the membership is replicated.
 pub struct Start {
     pub beginning: Beginning,
-    /// Members of the cluster that is joined; empty for founders, whose log names them.
+    /// Members of the cluster being joined. Empty for a new cluster, whose first WAL entries list its members.
     pub remotes: Vec<MemberInfo>,
 }
 
-/// What the flags say; they count for a new log only. Others are asked by `connector`.
+/// Resolves the bootstrap flags, contacting peers through `connector`. The result matters only for a new WAL.
 ///
 /// # Errors
-/// etcd's texts for flags that contradict themselves, or the cluster that runs, and what helps.
+/// The flags contradict each other or the running cluster. The message is Go etcd's, plus a hint.
 pub fn start(config: &Config, connector: &Arc<dyn Connector>) -> Result<Start, String> {
     let joins = config.initial_cluster_state == "existing";
     match config::has_log(config) {
@@ -52,8 +50,7 @@ pub fn start(config: &Config, connector: &Arc<dyn Connector>) -> Result<Start, S
     }
 }
 
-/// A log knows whose it is, and who joined waits for a leader. Only a founder's may still have to be begun: a crash came in
-/// between.
+/// Resolves the flags when a WAL exists, without contacting peers. They are needed only if a crash interrupted the bootstrap of a new cluster. The WAL stores the IDs, and a joining member waits for the leader.
 fn begun(config: &Config, joined: bool) -> Result<Start, String> {
     if discovers(config) {
         tracing::warn!("discovery token is ignored since cluster already initialized; valid logs are found");
@@ -63,7 +60,7 @@ fn begun(config: &Config, joined: bool) -> Result<Start, String> {
     }
     if discovers(config) || !config.discovery_srv.is_empty() {
         return Err(
-            "the log holds no entries, and its founders are not looked up again: remove the data directory".into()
+            "the WAL is empty, and discovery is not repeated for an existing WAL; remove the data directory".into()
         );
     }
     founded(config, &config::initial_members(config)?, &config.initial_cluster_token)
@@ -73,7 +70,7 @@ fn discovers(config: &Config) -> bool {
     !config.discovery_endpoints.is_empty()
 }
 
-/// The members that the flags name; with a registry only this one, for the time being.
+/// Returns the member names and peer URLs from the flags or DNS. With a discovery service, returns only this member.
 fn named(config: &Config) -> Result<Named, String> {
     if discovers(config) {
         return Ok(Named::from([(config.name.clone(), config.initial_advertise_peer_urls.clone())]));
@@ -101,7 +98,7 @@ fn found(config: &Config, connector: &Arc<dyn Connector>) -> Result<Start, Strin
     Ok(start)
 }
 
-/// Who founds the cluster, by the registry.
+/// Registers with the discovery service and returns the initial members.
 fn registered(config: &Config, own: &Named) -> Result<Named, String> {
     let token = &config.discovery_token;
     let id = founded(config, own, token)?.beginning.id;
@@ -118,12 +115,12 @@ fn founded(config: &Config, named: &Named, token: &str) -> Result<Start, String>
     };
     let founders: Vec<Founder> = named.iter().map(founder).collect();
     let ids: Vec<u64> = founders.iter().map(|founder| founder.id).collect();
-    let own = founders.iter().find(|founder| founder.name == config.name).ok_or("the local member is no founder")?;
+    let own = founders.iter().find(|founder| founder.name == config.name).ok_or("the local member is not in the initial cluster")?;
     let beginning = Beginning { cluster_id: cluster_id(&ids), id: own.id, founders };
     Ok(Start { beginning, remotes: Vec::new() })
 }
 
-/// Asks the others who is in their cluster; the first answer counts.
+/// Joins an existing cluster, using the member list of the first peer that responds.
 fn join(config: &Config, connector: &Arc<dyn Connector>) -> Result<Start, String> {
     let named = named(config)?;
     config::verify_joiner(config, &named)?;

@@ -1,16 +1,14 @@
-//! Lists that wait for a reader, and who has asked for them.
+//! Coalesces identical range requests that are waiting for a reader thread.
 //!
-//! When a member comes back, or a compaction ends their watches, many clients list the same keys at once. All who ask for the same
-//! while it waits get the answer of one reading: the time and the memory of one list.
+//! After a restart, or when a compaction cancels their watches, many clients list the same keys at once. Identical queued requests share one read, so they cost the time and memory of one.
 //!
-//! Invariant: nobody joins a list that is being read. A reader [takes](Lists::take) the askers *before* it looks for the newest state,
-//! so that state is as new as each of them may demand.
+//! Invariant: no request joins a read that has started. A reader [takes](RangeCoalescer::take) the waiters *before* it loads the latest state, so that state is recent enough for all of them.
 
 use api::pb::etcdserverpb::RangeRequest;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 
-/// Askers, by what they have asked for. Each such request is in a reader's queue once.
+/// Waiting clients, grouped by identical range request. Each distinct request is queued for a reader once.
 pub struct Lists<A> {
     waiting: Mutex<Waiting<A>>,
     askers_max: usize,
@@ -26,10 +24,10 @@ impl<A> Lists<A> {
         Lists { waiting: Mutex::new(Waiting { by_request: HashMap::new(), askers: 0 }), askers_max }
     }
 
-    /// Adds an asker; answers his request if he is the first: then it has to be queued.
+    /// Adds a waiter. Returns the request if this is its first waiter, in which case the caller must queue it.
     ///
     /// # Errors
-    /// Too many wait; the asker comes back.
+    /// Returns the waiter if too many are already waiting.
     pub fn join(&self, request: RangeRequest, asker: A) -> Result<Option<RangeRequest>, A> {
         let mut waiting = self.waiting.lock();
         if waiting.askers >= self.askers_max {
@@ -41,7 +39,7 @@ impl<A> Lists<A> {
         Ok((askers.len() == 1).then_some(request))
     }
 
-    /// All who have asked for it since it was taken last, in order.
+    /// Removes and returns all waiters for `request`, in arrival order.
     pub fn take(&self, request: &RangeRequest) -> Vec<A> {
         let mut waiting = self.waiting.lock();
         let askers = waiting.by_request.remove(request).unwrap_or_default();
@@ -65,7 +63,7 @@ mod tests {
         assert_eq!(lists.join(list(5), 'b'), Ok(Some(list(5))));
         assert_eq!(lists.join(list(0), 'c'), Ok(None));
         assert_eq!(lists.take(&list(0)), ['a', 'c']);
-        assert_eq!(lists.join(list(0), 'd'), Ok(Some(list(0))), "he may know of a later write");
+        assert_eq!(lists.join(list(0), 'd'), Ok(Some(list(0))), "a later request needs a new read to see newer writes");
         assert_eq!((lists.take(&list(5)), lists.take(&list(0))), (vec!['b'], vec!['d']));
     }
 

@@ -1,5 +1,4 @@
-//! Where the log's writer works: with the core while the member is alone, on a thread of its own once it has peers. Then
-//! heartbeats, votes and reads must not wait for a sync; alone, a hop between threads would only cost.
+//! Runs the WAL writer on the core thread in a single-member cluster, and on its own thread once there are peers. With peers, heartbeats, votes and reads must not wait for a sync. Without them, a thread hop would only add latency.
 
 use super::core::{Message, die};
 use super::queue::{Receiver, Sender, queue};
@@ -7,34 +6,34 @@ use super::{Inbox, spawn};
 use server::{Fatal, LogTask, LogWriter, Logged};
 use std::thread::JoinHandle;
 
-/// The log's writer, in one of its two places.
+/// A handle to the WAL writer, which runs either inline or on its own thread.
 pub struct Log {
     here: Option<Box<LogWriter>>,
     apart: Option<Apart>,
 }
 
-/// The writer on its own thread.
+/// A WAL writer that runs on its own thread.
 pub struct Apart {
-    /// Not bounded by itself: raft bounds what is not stable yet, and the member refuses proposals beyond.
+    /// The WAL task queue. It needs no limit, because raft bounds unstable entries and the member rejects proposals beyond that.
     tasks: Sender<Vec<LogTask>>,
     thread: JoinHandle<LogWriter>,
 }
 
 impl Log {
-    /// The writer begins on its owner's thread.
+    /// Creates a handle that runs the WAL writer on the calling thread.
     pub fn new(writer: LogWriter) -> Log {
         Log { here: Some(Box::new(writer)), apart: None }
     }
 
-    /// The writer, while it is on its owner's thread.
+    /// Returns the WAL writer, unless it has moved to its own thread.
     pub fn here(&mut self) -> Option<&mut LogWriter> {
         self.here.as_deref_mut()
     }
 
-    /// Gives the writer a thread, if it has none yet.
+    /// Moves the WAL writer to its own thread, if it does not have one yet.
     ///
     /// # Errors
-    /// The operating system gave none.
+    /// The thread could not be spawned.
     pub fn part(&mut self, inbox: &Inbox) -> Result<(), Fatal> {
         let Some(writer) = self.here.take() else { return Ok(()) };
         let (tasks, queue) = queue(usize::MAX);
@@ -44,7 +43,7 @@ impl Log {
         Ok(())
     }
 
-    /// Hands tasks over, in order; a writer apart answers with a [`Message::Logged`].
+    /// Submits WAL tasks in order. An inline writer returns the sync result; a writer thread sends it later as [`Message::WalSynced`].
     ///
     /// # Errors
     /// The disk failed.
@@ -53,23 +52,23 @@ impl Log {
             apart.take(tasks);
             return Ok(None);
         }
-        let writer = self.here().ok_or_else(|| Fatal::new("the log has no writer"))?;
+        let writer = self.here().ok_or_else(|| Fatal::new("the WAL writer is not running"))?;
         tasks.into_iter().try_for_each(|task| writer.take(task))?;
         writer.sync().map(Some)
     }
 
-    /// Waits for what is being written, and takes the writer back.
+    /// Waits for pending writes and returns the WAL writer.
     ///
     /// # Errors
-    /// Its thread panicked.
+    /// The WAL thread panicked.
     pub fn rejoin(self) -> Result<LogWriter, Fatal> {
         match (self.here, self.apart) {
             (Some(writer), _) => Ok(*writer),
             (None, Some(Apart { tasks, thread })) => {
                 drop(tasks);
-                thread.join().map_err(|_| Fatal::new("the log's thread panicked"))
+                thread.join().map_err(|_| Fatal::new("the WAL thread panicked"))
             }
-            (None, None) => Err(Fatal::new("the log has no writer")),
+            (None, None) => Err(Fatal::new("the WAL writer is not running")),
         }
     }
 }
@@ -77,18 +76,18 @@ impl Log {
 impl Apart {
     fn take(&self, tasks: Vec<LogTask>) {
         if !tasks.is_empty() && self.tasks.send(tasks).is_err() {
-            die(&Fatal::new("the log's thread ended"));
+            die(&Fatal::new("the WAL thread exited unexpectedly"));
         }
     }
 }
 
-/// All tasks that came while the last sync ran share the next one.
+/// Runs the WAL thread. All tasks that arrive during one sync share the next one.
 fn run(mut writer: LogWriter, tasks: &Receiver<Vec<LogTask>>, inbox: &Inbox) -> LogWriter {
     while let Ok(first) = tasks.recv() {
         let mut batch = first.into_iter().chain(tasks.try_iter().flatten());
         let done = batch.try_for_each(|task| writer.take(task)).and_then(|()| writer.sync());
         match done {
-            // A core that has ended needs no answer, but what it asked for is written.
+            // If the core has stopped, discard the result but keep writing the queued tasks.
             Ok(done) => drop(inbox.send(Message::Logged(Box::new(done)))),
             Err(e) => die(&e),
         }

@@ -1,15 +1,13 @@
-//! What the process asks of the system for its memory.
+//! Memory locking and allocator tuning.
 //!
-//! `--memory-mlock`: nothing of the process is swapped out. Go etcd locks its database's mapping, which is what it keeps
-//! in memory; here that is the page cache, the key index and what was not written yet, so all of it is locked, page by
-//! page as it is used.
+//! `--memory-mlock` prevents swapping. Go etcd locks its memory-mapped database. Here the equivalent data is on the heap (the page cache, the key index and unflushed changes), so every page of the process is locked when first used.
 
 use rustix::mm::{MlockAllFlags, mlockall};
 use rustix::process::{Resource, getrlimit};
 use server::Fatal;
 use tikv_jemalloc_ctl::{Access as _, AsName as _};
 
-/// `CAP_IPC_LOCK`, by its bit.
+/// Bit mask of the `CAP_IPC_LOCK` capability.
 const IPC_LOCK: u64 = 1 << 14;
 const HINT: &str = "raise the limit (ulimit -l unlimited, or systemd's LimitMEMLOCK=infinity), give the process \
                     CAP_IPC_LOCK, or leave --memory-mlock out";
@@ -31,22 +29,22 @@ pub fn lock() -> Result<(), Fatal> {
         .map_err(|e| Fatal::new(format!("cannot lock memory: {e}; {HINT}")))
 }
 
-/// Whether the limit does not count for this process.
+/// Returns whether the process has `CAP_IPC_LOCK`, which exempts it from `RLIMIT_MEMLOCK`.
 fn may_lock_all() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let effective = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     effective.and_then(|bits| u64::from_str_radix(bits.trim(), 16).ok()).is_some_and(|bits| bits & IPC_LOCK != 0)
 }
 
-/// How long memory that long work has freed is kept for the next, ms.
+/// How long a background thread's arena keeps freed memory for reuse before returning it to the OS.
 const KEPT_MS: usize = 5_000;
 
-/// Gives the calling thread memory of its own, which goes back to the system late. A list frees tens of MiB at once: giving them
-/// back takes a processor for milliseconds on end, and the next list as long to get them again. For threads that last: jemalloc
-/// keeps an arena for good.
+/// Gives the calling thread its own jemalloc arena, which returns freed memory to the OS slowly.
+///
+/// A large range frees tens of MiB at once. Returning them takes milliseconds of CPU, and the next range would spend as long faulting them back in. Use this only for long-lived threads, because arenas are never destroyed.
 pub fn keep_for_long_work() {
     if let Err(e) = own_arena() {
-        tracing::warn!(error = %e, "long work shares its memory with calls, which may wait for it");
+        tracing::warn!(error = %e, "failed to create a jemalloc arena for a background thread; request latency may increase");
     }
 }
 

@@ -1,5 +1,4 @@
-//! From what the core's thread knows to metrics: after each of its turns, by that thread alone. Counting so costs no
-//! read-modify-write; what others look up stands under one short lock.
+//! Updates metrics from the member's state after each step. Only the core thread writes them, so counters need no atomic read-modify-write. The status that other threads read is behind one briefly held lock.
 
 use super::events::size_text;
 use super::{Shared, slow};
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 use store::{Counts, Kind, TTL_BOUNDS};
 use tracing::info;
 
-/// How the member stood after the core's last turn.
+/// The member's raft and backend status after the core thread's last step.
 #[derive(Clone, Debug, Default)]
 pub struct Standing {
     pub raft: RaftFigures,
@@ -20,36 +19,36 @@ pub struct Standing {
     pub pending: usize,
 }
 
-/// The core's meter.
+/// Records the core thread's metrics.
 #[derive(Debug, Default)]
 pub struct Meter {
-    /// As far as it was counted.
+    /// The store's counters at the last metrics update.
     before: Counts,
     leader: u64,
-    /// Seconds of the log's writes and syncs, likewise.
+    /// Total seconds spent in WAL writes and syncs when the current step began.
     log: f64,
-    /// Compactions that were seen to end, and when the one under way was asked for.
+    /// Number of finished compactions at the last metrics update.
     compactions: u64,
+    /// When the running compaction was requested.
     compaction: Option<Instant>,
     /// Total of revisions that compactions had removed when the last one finished.
     compacted: u64,
-    /// Seconds that an entry has taken which is not yet applied as a whole.
+    /// Seconds spent so far on an entry that is only partially applied.
     steps: f64,
 }
 
-/// Seconds that the log's writes and syncs took.
+/// Returns the total seconds spent in WAL writes and syncs.
 fn log_seconds() -> f64 {
     metrics::WAL_FSYNC.sum() + metrics::WAL_WRITE.sum()
 }
 
 impl Meter {
-    /// A turn begins.
+    /// Marks the start of a member step.
     pub fn begin(&mut self) {
         self.log = log_seconds();
     }
 
-    /// A turn took so long; `inline`: the log's writes with it; `limit`: longer than that is
-    /// slow. Entries that it applied have the rest in equal parts.
+    /// Records apply metrics for a member step that lasted `took`. WAL time is subtracted if the writer ran `inline`, and the rest is divided equally among the applied entries. More than `limit` per entry is logged as slow.
     pub fn turned<T>(&mut self, member: &Member<T>, took: Duration, inline: bool, limit: Duration) {
         let counts = member.figures().counts;
         let log = if inline { log_seconds() - self.log } else { 0.0 };
@@ -78,14 +77,14 @@ impl Meter {
         self.count(counts);
     }
 
-    /// A compaction came to its end.
+    /// Updates the compaction metrics, and logs a compaction that has just finished.
     fn count_compactions(&mut self, figures: &Figures<'_>, hashes: &[store::KvHash]) {
         let counts = figures.counts;
         metrics::COMPACTION_KEYS.set(counts.compacted);
         if std::mem::replace(&mut self.compactions, counts.compactions) == counts.compactions {
             return;
         }
-        // One that a stop interrupted was asked for in another life.
+        // The start time is unknown for a compaction that was resumed after a restart.
         let took = self.compaction.take().map(|begun| begun.elapsed());
         if let Some(took) = took {
             metrics::COMPACTION_TOTAL.observe(took.as_secs_f64() * 1000.0);
@@ -123,14 +122,14 @@ impl Meter {
 
     fn count_ttls(&self, counts: &Counts) {
         for (n, (now, before)) in counts.ttls.iter().zip(&self.before.ttls).enumerate() {
-            // Any value of the bucket; what they come to is set right below.
+            // Any value in the bucket will do, because the histogram's sum is set separately below.
             let value = if n < TTL_BOUNDS { 2_f64.powi(i32::try_from(n).unwrap_or(i32::MAX)) } else { f64::MAX };
             metrics::LEASE_TTL.count_many(value, now - before);
         }
         metrics::LEASE_TTL.set_sum(counts.ttl_sum as f64);
     }
 
-    /// How things stand at the end of the core's round.
+    /// Publishes the member's counters and status at the end of an event loop iteration.
     pub fn stand<T>(&mut self, member: &Member<T>, shared: &Shared) {
         let figures = member.figures();
         let tally = figures.tally;

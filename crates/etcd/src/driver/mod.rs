@@ -1,10 +1,10 @@
-//! The driver: owns threads, queues, sockets and timers, and runs one member.
+//! The production runtime. It owns the threads, queues, sockets and timers that drive one `server::Member`.
 //!
 //! ```text
-//! network threads ──Call──► core (member, log, apply) ──► readers ─┐
-//!       ▲ ▲────post───────────┤   └─ Checkpoint ─► checkpointer    │ post: answers
-//!       │ responses           └─ Published ─► hub ─ ReadHistory ─► readers
-//!       └──────────────────────────────────────┴──────────────────┘
+//! network threads ──Call──► core (member, WAL, apply) ──► readers ─┐
+//!       ▲ ▲──reply batches────┤   └─ Flush ─► flush thread         │ responses
+//!       │                     └─ Published ─► hub ─ ReadHistory ─► readers
+//!       └──────────────────────────────────────┴───────────────────┘
 //! ```
 
 mod auth;
@@ -40,7 +40,7 @@ mod streams;
 mod summary;
 mod trace;
 
-/// What reads bytes from outside, opened to the fuzzer.
+/// Parsers of untrusted input, exposed for fuzzing.
 #[doc(hidden)]
 pub mod decoders {
     pub use super::auth::decoders::*;
@@ -58,42 +58,42 @@ use std::time::{Duration, Instant};
 use store::Published;
 use tokio::sync::{oneshot, watch};
 
-/// The core's inbox.
+/// The sending end of the core thread's message queue.
 pub type Inbox = queue::Sender<core::Message>;
 
-/// Who waits for an answer, and how it reaches him.
+/// Delivers the result of a request to its caller.
 #[derive(Debug)]
 pub enum Ticket {
     Unary {
         out: oneshot::Sender<Outcome>,
         home: post::Home,
-        /// When it was asked for.
+        /// When the request was received.
         begun: Instant,
     },
     /// A RangeStream. Receives its principal once the published state is new enough to read from.
     Chunks { out: oneshot::Sender<Result<Who, api::Error>>, home: post::Home },
     /// A Snapshot stream. Receives the database snapshot and its storage version.
     Image(oneshot::Sender<Result<(image::Outgoing, String), api::Error>>),
-    /// Not a client's: somebody who takes the outcome where it is made.
+    /// An internal or peer request. The callback runs on the thread that produces the result.
     Then(Then),
 }
 
-/// What is done with an outcome. Must not block.
+/// A function that receives the result of a request. It must not block.
 pub struct Then(Box<dyn FnOnce(Outcome) + Send>);
 
 impl std::fmt::Debug for Then {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Then")
+        f.write_str("Callback")
     }
 }
 
 impl Ticket {
-    /// A call's of now, on the network thread `home`.
+    /// Creates the responder for a unary call that network thread `worker` has just received.
     pub fn unary(out: oneshot::Sender<Outcome>, home: post::Home) -> Ticket {
         Ticket::Unary { out, home, begun: Instant::now() }
     }
 
-    /// When a call was made; of others nobody wants to know.
+    /// Returns when a unary call was received, or `None` for other requests, which are not traced.
     pub fn begun(&self) -> Option<Instant> {
         match self {
             Ticket::Unary { begun, .. } => Some(*begun),
@@ -121,58 +121,56 @@ impl Ticket {
         }
     }
 
-    /// A ticket whose outcome goes to `then`.
+    /// Creates a responder that passes the result to `callback`.
     pub fn then(then: impl FnOnce(Outcome) + Send + 'static) -> Ticket {
         Ticket::Then(Then(Box::new(then)))
     }
 }
 
-/// What all threads see.
+/// State shared by all threads of the member.
 pub struct Shared {
-    /// The newest published state.
+    /// The latest applied state that the core thread has published.
     pub applied: Published,
     /// Whether a leader is known.
     pub leader: watch::Sender<bool>,
-    /// Who leads; 0 for nobody known.
+    /// The leader's ID, or 0 if no leader is known.
     pub leader_id: AtomicU64,
     /// Whether this member is a learner.
     pub learner: AtomicBool,
-    /// gRPC health of service "".
+    /// The overall gRPC health status, reported for the empty service name.
     pub healthy: watch::Sender<bool>,
-    /// The member has applied the entry with its own attributes, which it asks for when it comes up: all that was decided while it
-    /// was away is behind it.
+    /// Whether the member has applied the attributes entry that it proposes at startup, and therefore everything that was committed while it was down.
     pub caught_up: AtomicBool,
     pub started: Instant,
-    /// How long a request may take (etcd `ReqTimeout`).
+    /// The server-side request timeout (etcd `ReqTimeout`).
     pub timeout: Duration,
-    /// The cluster has removed this member.
+    /// Whether this member has been removed from the cluster.
     pub removed: AtomicBool,
-    /// The core waits for work, and would let a linearizable read run on `applied` as it is
-    /// ([`server::Member::is_alone_and_current`]): nobody needs to wake it for one.
+    /// Whether the core thread is idle and `applied` can serve linearizable reads directly ([`server::Member::can_skip_read_index`]). Such reads then need not wake the core thread.
     pub at_rest: AtomicBool,
-    /// Checkpoints are slower than writes.
+    /// Whether backend flushes are falling behind writes, in which case they are not throttled.
     pub is_behind: AtomicBool,
-    /// What long work looks at to learn whether anyone waits.
+    /// Tracks request activity, so that background work knows when to yield the CPU.
     pub calls: courtesy::Calls,
-    /// Tokens and passwords.
+    /// The token provider and the password hashing pool.
     pub auth: auth::Auth,
     /// Signaled after publishing a state in which users, roles or the auth switch have changed.
     pub auth_changed: watch::Sender<()>,
     /// The database snapshots that are being sent.
     pub images: image::Images,
-    /// Certificates, for metrics.
+    /// The TLS certificates in use, for expiry and reload metrics.
     pub credentials: security::Credentials,
-    /// The same of the member.
+    /// The member's latest raft and backend status, for metrics.
     pub standing: Mutex<meter::Standing>,
     /// Feature gates: name, stage, and whether it is on.
     pub features: Vec<(String, &'static str, bool)>,
-    /// Bytes.
+    /// The backend size quota in bytes.
     pub quota: i64,
     /// An apply that takes longer counts as slow.
     pub slow_apply: Duration,
-    /// Bytes; sizes the chunks of RangeStream.
+    /// Maximum request size in bytes. It also sets the chunk size of RangeStream.
     pub max_request_bytes: usize,
-    /// Operations of a transaction, counted down into those inside it.
+    /// Maximum number of operations in a transaction. Nested transactions count against their parent's limit.
     pub max_txn_ops: usize,
     pub progress_interval_ms: u64,
 }
@@ -188,9 +186,9 @@ impl Shared {
         }
     }
 
-    /// Waits until this member knows the present, before it answers from its own state, but no longer than a request may take;
-    /// whether it does. A Go member serves nobody before. Where there is no leader that would be for ever: then it is for the first
-    /// seconds of the process here.
+    /// Waits until this member has caught up after startup and may serve from local state. Returns `false` after the request timeout.
+    ///
+    /// Go etcd serves no requests before that, which means never if there is no leader. Here, a member without a leader stops waiting one request timeout after the process started.
     async fn catch_up(&self) -> bool {
         let (begun, mut pace) = (Instant::now(), auth::PACE);
         while !self.caught_up.load(Ordering::Acquire) {
@@ -221,19 +219,18 @@ impl Clock {
     }
 }
 
-/// How far long work steps back (`nice`): where processors are short, log, apply and network get three times the share.
-/// More would let a checkpoint fall behind the writes that fill it.
+/// The `nice` value of background threads. Under CPU contention it gives the WAL, apply and network threads three times their share. A higher value would let backend flushes fall behind writes.
 const BACKGROUND_NICE: i32 = 5;
 
-/// Starts a thread for work that may take long and that nobody's put waits for.
+/// Spawns a low-priority thread for long-running work that writes do not wait for.
 ///
 /// # Errors
-/// The operating system gave no thread.
+/// The thread could not be spawned.
 fn background(name: String, work: impl FnOnce() + Send + 'static) -> io::Result<JoinHandle<()>> {
     thread(name).spawn(move || {
-        // Linux: of this thread alone.
+        // On Linux, `nice` affects only the calling thread.
         if let Err(e) = rustix::process::nice(BACKGROUND_NICE) {
-            tracing::debug!(error = %e, "background work keeps its priority");
+            tracing::debug!(error = %e, "failed to lower the priority of a background thread");
         }
         work();
     })
@@ -244,15 +241,15 @@ pub fn thread(name: String) -> std::thread::Builder {
     std::thread::Builder::new().name(name).stack_size(api::wire::STACK_BYTES)
 }
 
-/// Starts a thread.
+/// Spawns a named thread at normal priority.
 ///
 /// # Errors
-/// The operating system gave none.
+/// The thread could not be spawned.
 fn spawn<T: Send + 'static>(name: &str, work: impl FnOnce() -> T + Send + 'static) -> Result<JoinHandle<T>, Fatal> {
     thread(name.into()).spawn(work).map_err(|e| Fatal::new(format!("cannot start a thread: {e}")))
 }
 
-/// Tells whoever waits that the member serves: the log line that scripts match, and systemd.
+/// Announces readiness to systemd and with the log line that scripts wait for.
 fn ready() {
     tracing::info!("ready to serve client requests");
     if let Err(e) = crate::systemd::ready() {

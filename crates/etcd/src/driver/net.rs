@@ -1,4 +1,4 @@
-//! Sockets of the member: listening, the threads that serve connections, signals.
+//! The member's listening sockets, network threads and shutdown signal handling.
 
 use super::door::Door;
 use super::post::{self, Deliveries, Home};
@@ -21,15 +21,15 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, watch};
 use tracing::{info, warn};
 
-/// Descriptors kept for files and peers (etcd `reservedInternalFDNum`).
+/// Number of file descriptors reserved for files and peer connections (etcd `reservedInternalFDNum`).
 const RESERVED_DESCRIPTORS: u64 = 150;
-/// More network threads than that would only take time from the core.
+/// Maximum number of network threads. More would only take CPU time from the core thread.
 const NETWORK_THREADS_MAX: usize = 4;
 
-/// Bytes a second of a database image to a peer: a gigabyte in 10 s, and half of a fast disk's time left to others.
+/// Rate limit for sending a database snapshot to a peer, in bytes per second. It sends 1 GB in 10 s and leaves half of a fast disk's bandwidth free.
 const SNAPSHOT_RATE: u64 = 100 << 20;
 
-/// How long the end waits for what can't be interrupted: a resolver that does not answer.
+/// How long shutdown waits for blocking tasks that cannot be canceled, such as a hung DNS lookup.
 const LOOKUPS_MAX: Duration = Duration::from_secs(1);
 
 /// Listening sockets and the runtime they are registered with.
@@ -39,11 +39,10 @@ pub struct Listeners {
     sockets: Vec<PathBuf>,
 }
 
-/// How many client connections there may be: what the limit of descriptors leaves. Raises the soft limit to
-/// the hard one first, as Go's runtime does.
+/// Returns how many client connections the file descriptor limit allows. First raises the soft limit to the hard limit, as Go's runtime does.
 ///
 /// # Errors
-/// The limit leaves none.
+/// The limit is too low for any client connection.
 pub fn connections_allowed() -> Result<usize, Fatal> {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
@@ -60,10 +59,10 @@ pub fn connections_allowed() -> Result<usize, Fatal> {
     }
 }
 
-/// Binds all client URLs. Done before the member is opened: an address in use must not touch its files.
+/// Binds all client URLs. This runs before the member is opened, so that a port conflict leaves its files untouched.
 ///
 /// # Errors
-/// The address that can't be bound, in Go's words, or one that lacks its certificate.
+/// An address cannot be bound, or a TLS URL has no certificate.
 pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners, Fatal> {
     let runtime = single_threaded().map_err(|e| Fatal::new(format!("cannot start the network: {e}")))?;
     let _entered = runtime.enter();
@@ -93,17 +92,17 @@ pub fn bind_all(config: &Config, credentials: &Credentials) -> Result<Listeners,
     Ok(Listeners { runtime, listeners, sockets })
 }
 
-/// Whether two URLs are spoken at one address.
+/// Returns whether two URLs have the same listen address.
 fn share(a: &Url, b: &Url) -> bool {
     a.socket_path() == b.socket_path() && a.authority() == b.authority()
 }
 
-/// The first URL of each address.
+/// Returns the first URL for each distinct listen address.
 fn distinct(urls: &[Url]) -> impl Iterator<Item = &Url> {
     urls.iter().enumerate().filter(|(n, url)| !urls[..*n].iter().any(|other| share(url, other))).map(|(_, url)| url)
 }
 
-/// How clients are spoken to at an address, which several URLs of `urls` may have.
+/// Returns whether a listen address serves plaintext, TLS or both, based on all `urls` that share it.
 fn security(
     config: &Config,
     urls: &[Url],
@@ -112,7 +111,7 @@ fn security(
 ) -> Result<Security, Fatal> {
     let here = || urls.iter().filter(|other| share(url, other));
     let plain = here().find(|url| !url.is_tls());
-    // Scrapers in plain text beside clients with certificates are as they should be.
+    // A plaintext metrics listener next to TLS client listeners is normal, so it gets no warning.
     let plain_clients = plain.filter(|_| offer != Offer::Metrics);
     if let Some(url) = plain_clients.filter(|_| !config.cert_file.is_empty() || !config.key_file.is_empty()) {
         warn!("client-url" = %url, "scheme is http or unix while key and cert files are present; ignoring key and cert files");
@@ -129,7 +128,7 @@ fn security(
     Ok(if plain.is_some() { Security::Either(guard) } else { Security::Tls(guard) })
 }
 
-/// Where clients and scrapers connect, and what for.
+/// Returns each group of client and metrics URLs with the services that it offers.
 fn client_addresses(config: &Config) -> [(&[Url], Offer); 3] {
     let apart = !config.listen_client_http_urls.is_empty();
     [
@@ -139,7 +138,7 @@ fn client_addresses(config: &Config) -> [(&[Url], Offer); 3] {
     ]
 }
 
-/// Where peers are served, and as what.
+/// A listening socket for peer traffic, and its URL.
 pub struct PeerListener<'a> {
     url: &'a Url,
     socket: PeerSocket,
@@ -153,7 +152,7 @@ enum PeerSocket {
 /// Listens on all peer addresses. Connections wait in the backlog until [`serve_peers`].
 ///
 /// # Errors
-/// The address that can't be bound, in Go's words.
+/// An address cannot be bound.
 pub fn listen_to_peers(config: &Config) -> Result<Vec<PeerListener<'_>>, Fatal> {
     let runtime = single_threaded().map_err(|e| Fatal::new(format!("cannot start the network: {e}")))?;
     let _entered = runtime.enter();
@@ -203,10 +202,10 @@ pub fn close_connections_during<T>(listeners: &[PeerListener<'_>], work: impl Fn
     Ok(result)
 }
 
-/// Starts the peer thread and serves peers.
+/// Starts the peer transport and serves peers on `listeners`.
 ///
 /// # Errors
-/// The thread can't be had, a listener not be used, or one lacks its certificate.
+/// The thread could not be spawned, a listener is unusable, or a TLS URL has no certificate.
 pub fn serve_peers(
     config: &Config,
     credentials: &Credentials,
@@ -232,7 +231,7 @@ pub fn serve_peers(
     Ok(transport)
 }
 
-/// Whoever gave certificates thinks that members speak TLS.
+/// Warns that peer TLS settings are ignored for a plaintext URL, because the operator probably expects TLS.
 fn warn_of_plain_peers(config: &Config, url: &Url) {
     if !config.peer_cert_file.is_empty() || !config.peer_key_file.is_empty() {
         warn!("peer-url" = %url, "scheme is HTTP while key and cert files are present; ignoring key and cert files");
@@ -255,7 +254,7 @@ fn peer_settings(config: &Config, credentials: &Credentials) -> peer::Config {
 fn bind_failed(network: &str, address: &str, e: &io::Error) -> Fatal {
     let why = match e.kind() {
         io::ErrorKind::AddrInUse => "address already in use (another etcd may be running; choose another port)".into(),
-        io::ErrorKind::AddrNotAvailable => "cannot assign requested address (no interface has it)".into(),
+        io::ErrorKind::AddrNotAvailable => "cannot assign requested address (no local interface has this address)".into(),
         io::ErrorKind::PermissionDenied => "permission denied".into(),
         _ => e.to_string(),
     };
@@ -267,7 +266,7 @@ fn bind_tcp(url: &Url, config: &Config) -> io::Result<(String, Listener)> {
     Ok((listener.local_addr()?.to_string(), Listener::Tcp(listener)))
 }
 
-/// Bound, and not listening: whoever connects is refused.
+/// Returns a TCP socket that is bound to `url` but not yet listening.
 fn tcp_socket(url: &Url, config: &Config) -> io::Result<TcpSocket> {
     let ip = match url.host.as_str() {
         "" => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
@@ -277,7 +276,7 @@ fn tcp_socket(url: &Url, config: &Config) -> io::Result<TcpSocket> {
     listen::bind((ip, url.port).into(), config.socket_reuse_port)
 }
 
-/// A socket file that nobody listens on any more is the leftover of a crash.
+/// Binds a Unix socket, first removing a stale socket file left by a crash.
 fn bind_unix(path: &str) -> io::Result<UnixListener> {
     let leftover = std::fs::symlink_metadata(path).is_ok_and(|m| m.file_type().is_socket())
         && std::os::unix::net::UnixStream::connect(path).is_err();
@@ -287,24 +286,24 @@ fn bind_unix(path: &str) -> io::Result<UnixListener> {
     UnixListener::bind(path)
 }
 
-/// Nobody is served there any longer.
+/// Removes a Unix socket file after its listener has closed.
 pub fn remove_socket(path: &Path) {
     if let Err(e) = std::fs::remove_file(path) {
         warn!(error = %e, path = %path.display(), "failed to remove the socket file");
     }
 }
 
-/// A runtime of one thread.
+/// Creates a single-threaded tokio runtime.
 pub fn single_threaded() -> io::Result<Runtime> {
     tokio::runtime::Builder::new_current_thread().enable_all().thread_stack_size(api::wire::STACK_BYTES).build()
 }
 
-/// How many network threads this machine is given.
+/// Returns the number of network threads to run on this machine.
 pub fn threads() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from).min(NETWORK_THREADS_MAX)
 }
 
-/// How clients are served at an address, in etcd's words.
+/// Logs whether an address serves clients with or without TLS, using Go etcd's messages.
 fn tell_of(address: &str, offer: Offer, security: &Security) {
     let traffic = match offer {
         Offer::All => "grpc+http",
@@ -319,29 +318,28 @@ fn tell_of(address: &str, offer: Offer, security: &Security) {
     }
 }
 
-/// The level at which etcd shows more than lines.
+/// The log level that also enables the profiling and request tracing endpoints, as in Go etcd.
 const DEBUG: &str = "debug";
 
-/// Where Go's programs are asked for what their runtime and libraries print.
+/// The environment variable that enables debug output in Go programs. `http2debug=2` is honored here too.
 const GODEBUG: &str = "GODEBUG";
 
-/// Whether profiles are served; if so, memory is sampled from now on.
+/// Returns whether the pprof endpoints are enabled, and starts heap sampling if so.
 fn profiles(config: &Config) -> bool {
     if config.enable_pprof {
         info!(path = "/debug/pprof", "pprof is enabled");
     }
     let served = config.enable_pprof || config.log_level == DEBUG;
     if served && let Err(why) = profile::heap::start() {
-        warn!(error = why, "profiles of the heap can't be had");
+        warn!(error = why, "failed to enable heap profiling");
     }
     served
 }
 
-/// Serves clients until SIGINT or SIGTERM, with a thread and a door for each of `post`; answers the signal's number once open calls
-/// have ended.
+/// Serves clients until SIGINT or SIGTERM, with one network thread and handler per reply receiver. Returns the signal number once open requests have finished.
 ///
 /// # Errors
-/// Threads or signal handlers can't be had.
+/// A thread or signal handler could not be set up.
 pub fn serve(
     config: &Config,
     listeners: Listeners,
@@ -388,12 +386,12 @@ pub fn serve(
     }
     let Listeners { runtime, listeners, sockets } = listeners;
     let signal = runtime.block_on(async {
-        // No "ready" before signals are heeded.
+        // Install the signal handlers before announcing that clients are served.
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
         signals::attend();
         let dealt: Arc<[_]> = dealt.into();
-        // All listeners draw on the same descriptors.
+        // All listeners share one file descriptor budget.
         let places = rpc::Places::shared(connections, listeners.len());
         for ((address, offer, security, listener), places) in listeners.into_iter().zip(places) {
             if offer == Offer::Metrics {

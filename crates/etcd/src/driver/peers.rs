@@ -1,4 +1,4 @@
-//! Peers: what the transport brings to the core, and what it asks of the member.
+//! Connects the peer transport to the core thread, and serves the requests that peers send to this member.
 
 use super::core::Message as ToCore;
 use super::heartbeats::Heartbeats;
@@ -23,14 +23,14 @@ use std::time::Instant;
 use store::Applied;
 use tokio::sync::oneshot;
 
-/// Messages that may wait for the core; beyond it they are dropped, and raft sends again.
+/// Maximum number of peer messages queued for the core thread. Further ones are dropped, and raft resends them.
 const MESSAGES_MAX: usize = 8192;
 
-/// What peers and the transport have for the core.
+/// A message or report from the peer transport to the core thread.
 #[derive(Debug)]
 pub enum Input {
     Message(Message),
-    /// Its sender waits until raft has it.
+    /// A raft message whose sender waits until the core has processed it.
     Process {
         message: Message,
         taken: oneshot::Sender<Result<(), String>>,
@@ -40,28 +40,28 @@ pub enum Input {
         to: u64,
         arrived: bool,
     },
-    /// Peers say that this member was removed.
+    /// A peer reported that this member was removed from the cluster.
     Removed,
 }
 
-/// The transport's end. It has a queue of its own, so that clients, however many, do not keep heartbeats waiting.
+/// The transport's interface to the member. It has its own queue to the core thread, so that client load cannot delay heartbeats.
 #[derive(Clone)]
 pub struct Door {
     inputs: Sender<Input>,
-    /// Messages in the queue; reports are few, and come on top.
+    /// Number of queued raft messages. Transport reports are rare and do not count against the limit.
     waiting: Arc<AtomicUsize>,
-    /// The core was told to look.
+    /// Whether the core thread has been notified since it last drained the peer queue.
     told: Arc<AtomicBool>,
     inbox: Inbox,
     shared: Arc<Shared>,
     readers: Readers,
     identity: Identity,
     snap_dir: PathBuf,
-    /// Whom this member found when it joined.
+    /// The member list that this member fetched when it joined the cluster.
     remotes: Arc<[MemberInfo]>,
 }
 
-/// The core's end.
+/// The core thread's interface to the peer transport.
 pub struct Peers {
     inputs: Receiver<Input>,
     waiting: Arc<AtomicUsize>,
@@ -69,12 +69,12 @@ pub struct Peers {
     transport: Option<Transport>,
     shared: Arc<Shared>,
     own: u64,
-    /// Who the transport talks to, and where.
+    /// The peers registered with the transport, and their URLs.
     known: BTreeMap<u64, Vec<String>>,
     heartbeats: Heartbeats,
 }
 
-/// Both ends; the transport comes when there is one.
+/// Creates both ends of the peer queue. The transport is added later with `Peers::attach`.
 pub fn channel(
     inbox: Inbox,
     shared: Arc<Shared>,
@@ -102,18 +102,18 @@ pub fn channel(
 }
 
 impl Peers {
-    /// Begins to talk to the members there are.
+    /// Attaches the transport and connects it to the current members.
     pub fn attach(&mut self, transport: Transport, applied: &Applied) {
         self.transport = Some(transport);
         self.follow(applied);
     }
 
-    /// Whether there is more than the last look took.
+    /// Returns whether peer input is queued.
     pub fn are_waiting(&self) -> bool {
         !self.inputs.is_empty()
     }
 
-    /// Everything that came since the last look.
+    /// Drains the queued peer input without blocking.
     pub fn take(&self) -> impl Iterator<Item = Input> {
         self.told.store(false, Ordering::SeqCst);
         self.inputs.try_iter().inspect(|input| {
@@ -123,7 +123,7 @@ impl Peers {
         })
     }
 
-    /// Sends what is to be sent.
+    /// Sends raft messages to peers.
     pub fn send(&mut self, messages: Vec<Message>) {
         self.heartbeats.watch(&messages, Instant::now());
         if let Some(transport) = self.transport.as_ref().filter(|_| !messages.is_empty()) {
@@ -131,14 +131,14 @@ impl Peers {
         }
     }
 
-    /// Sends a snapshot with the image of `applied`, which was made for it.
+    /// Sends a `MsgSnap` with a database snapshot of `applied`, which must be the state that was flushed for it.
     pub fn send_snapshot(&self, message: Message, applied: &Applied) {
         if let Some(transport) = &self.transport {
             transport.send_snapshot(message, Arc::new(self.shared.images.open(|| applied.image())));
         }
     }
 
-    /// Talks to whoever is a member now, and to nobody else.
+    /// Adds, updates and removes transport peers to match the membership in `applied`.
     pub fn follow(&mut self, applied: &Applied) {
         let Some(transport) = &self.transport else { return };
         let members = applied.members().into_iter().filter(|m| m.id != self.own);
@@ -149,7 +149,7 @@ impl Peers {
         for (id, urls) in &now {
             let outcome = match self.known.get(id) {
                 None => transport.add_peer(*id, urls),
-                // One whose first URLs were no good is not there yet.
+                // Add the peer first, because it was never added if its previous URLs were invalid.
                 Some(before) if before != urls => {
                     transport.add_peer(*id, urls).and_then(|()| transport.update_peer(*id, urls))
                 }
@@ -159,14 +159,14 @@ impl Peers {
                 tracing::error!(
                     "member-id" = format!("{id:x}"),
                     error = e,
-                    "cannot talk to a member: update its peer URLs"
+                    "failed to add peer to the transport; update its peer URLs"
                 );
             }
         }
         self.known = now;
     }
 
-    /// Since when each connected peer is connected, on the driver's clock.
+    /// Returns the time at which each connected peer became active, on the driver's clock.
     pub fn active_since_ms(&self, now_ms: u64) -> BTreeMap<u64, u64> {
         let Some(transport) = &self.transport else { return BTreeMap::new() };
         let now = Instant::now();
@@ -177,7 +177,7 @@ impl Peers {
         self.known.keys().filter_map(since).collect()
     }
 
-    /// Ends the transport.
+    /// Stops the peer transport.
     pub fn stop(&self) {
         if let Some(transport) = &self.transport {
             transport.stop();
@@ -188,7 +188,7 @@ impl Peers {
 impl Door {
     fn tell(&self, input: Input) -> bool {
         let sent = self.inputs.send(input).is_ok();
-        // A full inbox will be looked at soon, and the core looks here first.
+        // No wakeup is needed if the inbox is full: the core is about to run, and it drains the peer queue first.
         if !self.told.swap(true, Ordering::SeqCst) {
             drop(self.inbox.try_send(ToCore::Peers));
         }
@@ -203,17 +203,17 @@ impl Door {
         room
     }
 
-    /// Whether this is a snapshot whose database was not received before it: to install it would end this member.
+    /// Returns whether `message` is a `MsgSnap` whose database file was not received. Installing it would be fatal.
     fn lacks_image(&self, message: &Message) -> bool {
         let index = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.metadata.index);
         let lacks = message.kind == MessageType::MsgSnap && !self.snap_dir.join(image_name(index)).exists();
         if lacks {
-            tracing::warn!("from" = format!("{:x}", message.from), index, "dropped a snapshot without its database");
+            tracing::warn!("from" = format!("{:x}", message.from), index, "dropped snapshot message because its database file is missing");
         }
         lacks
     }
 
-    /// Asks the core; `answer` makes of its outcome what the asker is told.
+    /// Sends a request to the core thread as root. `convert` maps the result to the peer's response.
     fn ask<T: Send + 'static>(
         &self,
         request: Request,
@@ -229,7 +229,7 @@ impl Door {
         answer: impl FnOnce(Outcome) -> T + Send + 'static,
     ) -> Awaited<T> {
         let (out, awaited) = oneshot::channel();
-        // An asker that went away is fine.
+        // Ignore the send error if the peer has disconnected.
         let ticket = Ticket::then(move |outcome| drop(out.send(answer(outcome))));
         match self.inbox.try_send(ToCore::Call { ticket, who, request }) {
             Ok(()) => {}
@@ -261,7 +261,7 @@ fn infos(members: Vec<pb::Member>) -> Vec<MemberInfo> {
 }
 
 fn unexpected(response: &Response) -> api::Error {
-    api::Error::Other(format!("not the answer to this: {response:?}").into())
+    api::Error::Other(format!("internal error: unexpected response: {response:?}").into())
 }
 
 impl Local for Door {
@@ -276,11 +276,11 @@ impl Local for Door {
     fn process(&self, message: Message) -> Awaited<Result<(), String>> {
         let (taken, awaited) = oneshot::channel();
         if self.lacks_image(&message) {
-            drop(taken.send(Err("a snapshot comes with its database, to /raft/snapshot".into())));
+            drop(taken.send(Err("snapshot messages must be sent to /raft/snapshot together with their database".into())));
         } else if self.has_room() {
             self.tell(Input::Process { message, taken });
         } else {
-            drop(taken.send(Err("too many messages wait".into())));
+            drop(taken.send(Err("raft message queue is full".into())));
         }
         awaited
     }
@@ -301,7 +301,7 @@ impl Local for Door {
         self.tell(Input::Removed);
     }
 
-    /// Who joined a moment ago knows whom he asked. Members of Go that join meanwhile take an empty list for the last word.
+    /// Returns the member list. Right after joining, falls back to the list fetched at startup, because a joining Go etcd member would treat an empty list as final.
     fn members(&self) -> Vec<MemberInfo> {
         let members = infos(self.shared.applied.load().members());
         if members.is_empty() { self.remotes.to_vec() } else { members }
@@ -311,7 +311,7 @@ impl Local for Door {
         super::door::versions(&self.shared)
     }
 
-    /// For a client of another member, with the credentials that he showed there.
+    /// Handles a promotion that another member forwarded, authorizing it with the original client's token.
     fn promote(&self, id: u64, token: Option<String>) -> Awaited<Result<Vec<MemberInfo>, api::Error>> {
         let caller = Caller { token: token.as_deref().map(|token| rpc::bare_token(token).into()), ..Caller::default() };
         let who = self.shared.auth.judge_now(&caller, &self.shared.applied.load());
@@ -376,7 +376,7 @@ impl Local for Door {
     }
 }
 
-/// The URLs as the transport wants them.
+/// Converts URLs to strings.
 pub fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }

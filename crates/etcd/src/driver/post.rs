@@ -1,11 +1,8 @@
-//! What the core has for the calls of a network thread: answers, and reads that may run now.
+//! Batches what the core thread sends to network threads: responses, and reads that are ready to run.
 //!
-//! Waking a thread that sleeps in the kernel costs more than answering a small read, and tokio's waker does so for each
-//! task that is woken from outside. So the core hands over batches: one wake for all, and on the network
-//! thread itself waking a call is a push onto a local queue.
+//! Waking a sleeping thread costs more than serving a small read, and tokio does so for each task woken from another thread. A batch needs only one wakeup. The network thread then wakes each task with a cheap push onto its local queue.
 //!
-//! Nothing bounds the queue by itself: it holds answers of calls that are open, and those are bounded by the streams that
-//! connections may have.
+//! The queue needs no limit, because it holds only results for open calls, which the per-connection stream limits bound.
 
 use super::readers::{Job, Readers, observe};
 use super::{Shared, Ticket, trace};
@@ -15,37 +12,37 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 
-/// Deliveries between two looks at sockets and timers: a few µs each, small reads mostly.
+/// Number of responses or small reads, a few microseconds each, that a network thread handles before polling sockets and timers.
 const BATCH_MAX: usize = 64;
 
-/// A network thread's number.
+/// The index of a network thread.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Home(pub u8);
 
-/// One call's part of a batch.
+/// A response or a ready read, sent from the core thread to a network thread.
 #[derive(Debug)]
 pub enum Delivery {
     Answer {
         out: oneshot::Sender<Outcome>,
         result: Outcome,
-        /// When it was asked for.
+        /// When the request was received.
         begun: Instant,
     },
-    /// A read that the newest published state may answer.
+    /// A read that may now run against the latest published state.
     Read { ticket: Ticket, who: Who, request: Request },
 }
 
-/// A network thread's end.
+/// The channel on which a network thread receives batches from the core thread.
 pub type Deliveries = mpsc::UnboundedReceiver<Vec<Delivery>>;
 
-/// The core's end: gathers deliveries until [`Post::send`].
+/// Collects responses and reads for each network thread until [`ReplyBatcher::flush`].
 #[derive(Debug)]
 pub struct Post {
     homes: Arc<[mpsc::UnboundedSender<Vec<Delivery>>]>,
     gathered: Vec<Vec<Delivery>>,
 }
 
-/// The post of `homes` network threads.
+/// Creates a reply batcher and one receiver for each of `workers` network threads.
 pub fn channels(homes: usize) -> (Post, Vec<Deliveries>) {
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..homes).map(|_| mpsc::unbounded_channel()).unzip();
     let gathered = senders.iter().map(|_| Vec::new()).collect();
@@ -53,7 +50,7 @@ pub fn channels(homes: usize) -> (Post, Vec<Deliveries>) {
 }
 
 impl Post {
-    /// Keeps an answer for the next [`Post::send`].
+    /// Queues a unary response for the next [`ReplyBatcher::flush`]. Other responders complete immediately.
     pub fn answer(&mut self, ticket: Ticket, result: Outcome) {
         match ticket {
             Ticket::Unary { out, home, begun } => self.put(home, Delivery::Answer { out, result, begun }),
@@ -61,7 +58,7 @@ impl Post {
         }
     }
 
-    /// Keeps a read; `None` when it has no network thread to run on.
+    /// Queues a read for the network thread that received it. Returns the read to the caller if it did not come from one.
     pub fn read(&mut self, ticket: Ticket, who: Who, request: Request) -> Option<(Ticket, Who, Request)> {
         let (Ticket::Unary { home, .. } | Ticket::Chunks { home, .. }) = &ticket else {
             return Some((ticket, who, request));
@@ -74,7 +71,7 @@ impl Post {
         self.gathered[usize::from(home.0)].push(delivery);
     }
 
-    /// Hands over what was gathered. A network thread that has ended has nobody who waits.
+    /// Sends the collected batches. Errors are ignored, because a network thread that has exited has no open calls.
     pub fn send(&mut self) {
         for (home, gathered) in self.homes.iter().zip(&mut self.gathered) {
             if !gathered.is_empty() {
@@ -84,7 +81,7 @@ impl Post {
     }
 }
 
-/// Runs on a network thread: wakes its calls, and runs reads that are quick.
+/// Receives batches on a network thread, completing calls and running cheap reads inline.
 pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: Readers) {
     while let Some(batch) = deliveries.recv().await {
         let now = Instant::now();
@@ -94,7 +91,7 @@ pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: R
                     if let Ok(response) = &result {
                         trace::written(response, begun, now);
                     }
-                    // A caller that went away is fine.
+                    // Ignore the error if the client has canceled the call.
                     drop(out.send(result));
                 }
                 Delivery::Read { ticket, who, request } => run(&shared, &readers, ticket, who, request),
@@ -106,11 +103,11 @@ pub async fn deliver(mut deliveries: Deliveries, shared: Arc<Shared>, readers: R
     }
 }
 
-/// Runs a read here if it is quick, else on a reader.
+/// Runs a read on this thread if it is cheap, and otherwise queues it for a reader thread.
 pub fn run(shared: &Shared, readers: &Readers, ticket: Ticket, who: Who, request: Request) {
     shared.calls.count();
     if let Ticket::Chunks { out, .. } = ticket {
-        // The stream reads for itself.
+        // A RangeStream performs its own reads and only needs the signal to start.
         return drop(out.send(Ok(who)));
     }
     let applied = shared.applied.load();
@@ -146,12 +143,12 @@ mod tests {
             post.answer(ticket, Err(api::Error::Other(n.to_string().into())));
             answers.push(answer);
         }
-        assert!(deliveries.iter_mut().all(|d| d.is_empty()), "nobody is woken before all is gathered");
+        assert!(deliveries.iter_mut().all(|d| d.is_empty()), "nothing should be sent before the flush");
         post.send();
         let texts = |batch: Vec<Delivery>| -> Vec<String> {
             let text = |delivery| match delivery {
                 Delivery::Answer { result, .. } => result.unwrap_err().to_string(),
-                Delivery::Read { .. } => unreachable!("nothing was to be read"),
+                Delivery::Read { .. } => unreachable!("no reads were queued"),
             };
             batch.into_iter().map(text).collect()
         };

@@ -1,26 +1,23 @@
-//! A queue between threads that is bounded by count and takes memory for what waits in it, not for what could.
+//! A bounded multi-producer, multi-consumer queue that allocates memory on demand instead of for its full capacity.
 //!
-//! Two ways in: [`Sender::try_send`] for what somebody asks for, refused when as much as the limit waits already;
-//! [`Sender::send`] for completions of what was let in before, which always have room, since whoever waits for room with a
-//! completion in his hands keeps the others waiting (docs/ARCHITECTURE.md, queues).
+//! [`Sender::try_send`] is for new requests and fails when the queue is full. [`Sender::send`] is for completions of admitted work and ignores the limit, because blocking a completion would stall everything that waits for it (docs/ARCHITECTURE.md, queues).
 //!
-//! Who finds nothing sleeps at once. Channels spin and yield first, which was a twelfth of a lone put's processor time, and wake
-//! under a lock that the woken thread then waits for (docs/decisions/0011-sleeping-queue.md).
+//! A receiver sleeps as soon as the queue is empty. General-purpose channels spin and yield first, which cost 8% of a single put's CPU time, and they notify while holding a lock that the woken thread needs (docs/decisions/0011-sleeping-queue.md).
 
 use std::collections::VecDeque;
 use std::sync::mpsc::{RecvError, RecvTimeoutError, SendError, TrySendError};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// Messages that an empty queue keeps room for.
+/// Capacity, in messages, that an empty queue keeps allocated.
 const ROOM_KEPT: usize = 1024;
-const UNPOISONED: &str = "nothing panics under a queue's lock";
+const UNPOISONED: &str = "the queue lock is never poisoned";
 
-/// An end to put in.
+/// The sending half of a queue.
 #[derive(Debug)]
 pub struct Sender<T>(Arc<Queue<T>>);
 
-/// An end to take out of.
+/// The receiving half of a queue.
 #[derive(Debug)]
 pub struct Receiver<T>(Arc<Queue<T>>);
 
@@ -36,12 +33,13 @@ struct State<T> {
     waiting: VecDeque<T>,
     senders: usize,
     receivers: usize,
-    /// Receivers that wait for `filled`, and how many of them are being woken: that is a system call, and one is enough.
+    /// Number of receivers blocked on `not_empty`.
     asleep: usize,
+    /// Number of blocked receivers that have already been notified. It avoids redundant wakeup system calls.
     woken: usize,
 }
 
-/// A queue that refuses what is asked for while `limit` messages wait, completions among them.
+/// Creates a queue whose `try_send` fails while `limit` messages are queued, including those added with `send`.
 pub fn queue<T>(limit: usize) -> (Sender<T>, Receiver<T>) {
     let state = State { waiting: VecDeque::new(), senders: 1, receivers: 1, asleep: 0, woken: 0 };
     let queue = Arc::new(Queue { state: Mutex::new(state), filled: Condvar::new(), limit });
@@ -92,38 +90,38 @@ impl<T> Queue<T> {
                 Some(left) => self.filled.wait_timeout(state, left).expect(UNPOISONED).0,
                 None => self.filled.wait(state).expect(UNPOISONED),
             };
-            // Also who woke by himself: too few cost a needless call, too many would leave somebody asleep.
+            // Decrement `woken` after a timeout or spurious wakeup too. Undercounting costs an extra notification, but overcounting would lose a wakeup.
             (state.asleep, state.woken) = (state.asleep - 1, state.woken.saturating_sub(1));
         }
     }
 }
 
 impl<T> Sender<T> {
-    /// Puts a message in if there is room.
+    /// Sends a message unless the queue is full.
     ///
     /// # Errors
-    /// There is none, or nobody takes anything out any more; the message comes back.
+    /// Returns the message if the queue is full or all receivers have been dropped.
     pub fn try_send(&self, message: T) -> Result<(), TrySendError<T>> {
         self.0.push(message, self.0.limit).map(|state| self.0.wake(state))
     }
 
-    /// As [`Sender::try_send`], for who may have more: answers whether a receiver sleeps on until [`Sender::wake`].
+    /// Sends a message without waking a receiver, so that several sends can share one wakeup. Returns `true` if the caller must call [`Sender::wake`].
     ///
     /// # Errors
-    /// As [`Sender::try_send`].
+    /// See [`Sender::try_send`].
     pub fn try_send_quietly(&self, message: T) -> Result<bool, TrySendError<T>> {
         self.0.push(message, self.0.limit).map(|state| state.woken < state.asleep)
     }
 
-    /// Wakes a receiver, if something waits for one.
+    /// Wakes a sleeping receiver if a message is queued.
     pub fn wake(&self) {
         self.0.wake(self.0.state());
     }
 
-    /// Puts a completion in.
+    /// Sends a message, ignoring the queue limit. Use it for completions of work that was already admitted.
     ///
     /// # Errors
-    /// Nobody takes anything out any more; the message comes back.
+    /// Returns the message if all receivers have been dropped.
     pub fn send(&self, message: T) -> Result<(), SendError<T>> {
         let sent = self.0.push(message, usize::MAX).map(|state| self.0.wake(state));
         sent.map_err(|(TrySendError::Full(message) | TrySendError::Disconnected(message))| SendError(message))
@@ -151,7 +149,7 @@ impl<T> Receiver<T> {
     /// Waits for a message.
     ///
     /// # Errors
-    /// None is there, and nobody can put one in any more.
+    /// The queue is empty and all senders have been dropped.
     pub fn recv(&self) -> Result<T, RecvError> {
         self.0.pop(None).map_err(|_| RecvError)
     }
@@ -159,18 +157,18 @@ impl<T> Receiver<T> {
     /// Waits for a message, but not for longer than `timeout`.
     ///
     /// # Errors
-    /// None came, or nobody can put one in any more.
+    /// The timeout elapsed, or the queue is empty and all senders have been dropped.
     pub fn recv_timeout(&self, timeout: Duration) -> Result<T, RecvTimeoutError> {
         self.0.pop(Instant::now().checked_add(timeout))
     }
 
-    /// What is there now; waits for nothing.
+    /// Returns an iterator over the queued messages that never blocks.
     pub fn try_iter(&self) -> impl Iterator<Item = T> + use<T> {
         let queue = self.0.clone();
         std::iter::from_fn(move || queue.state().waiting.pop_front())
     }
 
-    /// All messages, until nobody can put one in any more.
+    /// Returns a blocking iterator that ends once the queue is empty and all senders have been dropped.
     pub fn iter(&self) -> impl Iterator<Item = T> {
         std::iter::from_fn(|| self.recv().ok())
     }
@@ -184,12 +182,12 @@ impl<T> Clone for Receiver<T> {
 }
 
 impl<T> Drop for Receiver<T> {
-    /// Whoever waits for the answer to a message learns that none will come.
+    /// Drops the queued messages with the last receiver, so that callers waiting for a response are released.
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.receivers -= 1;
         let left = (state.receivers == 0).then(|| std::mem::take(&mut state.waiting));
-        // A message may hold an end of this queue.
+        // Unlock first, because a message may own a handle to this queue, whose destructor takes the lock.
         drop(state);
         drop(left);
     }
@@ -207,12 +205,12 @@ mod tests {
         assert_eq!(sender.try_send(3), Err(TrySendError::Full(3)));
         assert_eq!(sender.send(4), Ok(()));
         assert_eq!(receiver.recv(), Ok(1));
-        assert_eq!(sender.try_send(5), Err(TrySendError::Full(5)), "the completion counts while it waits");
+        assert_eq!(sender.try_send(5), Err(TrySendError::Full(5)), "messages added with send count against the limit");
         assert_eq!(receiver.clone().recv_timeout(Duration::ZERO), Ok(2));
         assert_eq!(sender.try_send(6), Ok(()));
         assert_eq!(receiver.try_iter().collect::<Vec<_>>(), [4, 6]);
         for n in 0..2 {
-            assert_eq!(sender.try_send(n), Ok(()), "all that was taken made room");
+            assert_eq!(sender.try_send(n), Ok(()), "receiving should free capacity");
         }
         drop(sender);
         assert_eq!(receiver.iter().collect::<Vec<_>>(), [0, 1]);
@@ -229,7 +227,7 @@ mod tests {
         assert_eq!(Arc::strong_count(&ticket), 1);
     }
 
-    /// Each keeps its message until all have one: a receiver that slept on would keep the round from ending.
+    /// Each receiver waits at a barrier after taking one message, so a lost wakeup blocks the round.
     #[test]
     fn as_many_receivers_wake_as_there_are_messages() {
         const RECEIVERS: usize = 3;

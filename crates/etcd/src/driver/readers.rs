@@ -1,7 +1,7 @@
 //! Reader threads, which run the reads that take too long for a network thread. Each read uses the newest published state.
 //!
 //! Each kind of read has its own pool, so that one kind cannot delay another: lists, single keys, watch history, database
-//! hashes and database snapshots. Identical lists that are waiting in the queue [share one read](Lists).
+//! hashes and database snapshots. Identical lists that are waiting in the queue [share one read](RangeCoalescer).
 //!
 //! A reader never waits for a client. Streams submit one bounded step at a time (see [`super::streams`]).
 
@@ -21,18 +21,18 @@ use store::watch::{HistoryJob, HistoryResult};
 use store::{Applied, Error, Kind, Pace, Patience};
 use tokio::sync::oneshot;
 
-/// Reads that may wait for a thread; beyond it clients are told that there are too many.
+/// Maximum number of reads queued for a reader pool. Further reads fail with `too many requests`.
 const QUEUE_MAX: usize = 16_384;
-/// Hashes that may wait for theirs.
+/// Maximum number of queued Hash and HashKV requests.
 const HASHES_MAX: usize = 64;
 /// Threads that read and hash database snapshots for clients.
 const SNAPSHOT_THREADS: usize = 2;
-/// What is read of history, the hub and a network thread have to pass on: all three together keep to the share of long work.
+/// Factor by which watch history reads are charged against the background CPU share. It accounts for the hub and network threads that forward the events.
 const HISTORY_WEIGHT: u32 = 2;
-/// What handing an answer to one more asker takes, as bytes of work.
+/// Throttling cost of sending a shared result to one more client, expressed in bytes of work.
 const HAND_OVER: usize = 4 << 10;
 
-/// One read.
+/// A job for a reader thread.
 pub enum Job {
     Read {
         ticket: Ticket,
@@ -43,21 +43,21 @@ pub enum Job {
         job: HistoryJob,
         reply: super::hub::Feed,
     },
-    /// One step of a stream.
+    /// Reads the next chunks of a RangeStream or Snapshot stream.
     Step(Box<dyn FnOnce(Pace<'_>) + Send>),
 }
 
-/// What a thread of a pool is given.
+/// An item in a reader pool's queue.
 enum Task {
     Job(Job),
-    /// For all who [wait for it](Lists).
+    /// A range read that serves all clients [waiting for the same request](RangeCoalescer).
     List(pb::RangeRequest),
 }
 
-/// Who waits for a single answer.
+/// A client that waits for the result of a unary read.
 type Asker = (Ticket, Who);
 
-/// The pools.
+/// A handle to the reader thread pools.
 #[derive(Clone)]
 pub struct Readers {
     lists: Sender<Task>,
@@ -69,10 +69,10 @@ pub struct Readers {
 }
 
 impl Readers {
-    /// Starts `threads` threads for each kind of unary reads, and those for history and hashes.
+    /// Starts `threads` threads each for lists and single-key reads, plus the threads for watch history, hashes and snapshots.
     ///
     /// # Errors
-    /// The operating system gave no thread.
+    /// A thread could not be spawned.
     pub fn start(threads: usize, shared: &Arc<Shared>) -> std::io::Result<Readers> {
         let askers = Arc::new(Lists::new(QUEUE_MAX));
         let pool = |name, threads, waiting_max| pool(name, threads, waiting_max, shared, &askers);
@@ -89,7 +89,7 @@ impl Readers {
     /// Queues a read.
     pub fn run(&self, job: Job) {
         let pool = match job {
-            // Catching up must not be lost: there is one of these at a time.
+            // Watch history reads must not be dropped, so they bypass the limit. Only one is in flight at a time.
             Job::History { .. } => return drop(self.history.send(Task::Job(job))),
             Job::Read { ticket, who, request: Request::Range(range) } if !range.range_end.is_empty() => {
                 return self.list(range, (ticket, who));
@@ -163,7 +163,7 @@ impl Job {
     }
 }
 
-/// Threads that take tasks from one queue.
+/// Spawns a pool of reader threads that share one queue, and returns its sender.
 fn pool(
     name: &str,
     threads: usize,
@@ -219,7 +219,7 @@ fn look(shared: &Shared, job: Job, courtesy: &Courtesy) {
     }
 }
 
-/// Reads once for all who have asked for the same.
+/// Executes `request` once and sends the result to all `waiters`.
 fn answer(shared: &Shared, askers: Vec<Asker>, request: &Request, courtesy: &Courtesy) {
     let pace: Pace<'_> = &|bytes| courtesy.step(bytes);
     let applied = shared.applied.load_full();
@@ -247,8 +247,7 @@ fn answer(shared: &Shared, askers: Vec<Asker>, request: &Request, courtesy: &Cou
     applied.let_go(pace);
 }
 
-/// Those who still wait, and may read that; the state may be another than the one that was asked before. Lists that took too long
-/// would be read on beside those that are asked for in their place.
+/// Returns the responders of the clients that are still waiting and are authorized in `applied`, which may be newer than the state that admitted them. Canceled reads are skipped so that they do not compete with their own retries.
 fn permitted(askers: Vec<Asker>, request: &Request, applied: &Applied) -> Vec<Ticket> {
     let mut tickets = Vec::with_capacity(askers.len());
     for (ticket, who) in askers.into_iter().filter(|(ticket, _)| ticket.is_awaited()) {
@@ -260,7 +259,7 @@ fn permitted(askers: Vec<Asker>, request: &Request, applied: &Applied) -> Vec<Ti
     tickets
 }
 
-/// Tells metrics and log of one asker's read.
+/// Records the metrics of a finished read, and logs it if it was slow.
 pub fn observe(request: &Request, outcome: &Outcome, (asked, begun): (Option<Instant>, Instant), slow: Duration) {
     if let Request::Range(_) | Request::Txn(_) = request {
         slow::read(request, outcome.as_ref().map_err(ToString::to_string), (asked, begun), slow);
@@ -277,7 +276,7 @@ pub fn observe(request: &Request, outcome: &Outcome, (asked, begun): (Option<Ins
     }
 }
 
-/// Ranges that a transaction was made of.
+/// Counts the range operations that a transaction executed, including nested ones.
 fn ranges(txn: &pb::TxnResponse) -> u64 {
     let count = |op: &pb::ResponseOp| match &op.response {
         Some(pb::response_op::Response::ResponseRange(_)) => 1,
@@ -288,12 +287,12 @@ fn ranges(txn: &pb::TxnResponse) -> u64 {
 }
 
 impl Ticket {
-    /// Whether somebody still waits for a single answer.
+    /// Returns `false` if this is a unary call that the client has canceled.
     fn is_awaited(&self) -> bool {
         !matches!(self, Ticket::Unary { out, .. } if out.is_closed())
     }
 
-    /// Delivers the answer; a caller that went away is fine.
+    /// Sends the result to the caller. Does nothing if the caller has stopped waiting.
     pub fn answer(self, result: Result<Response, api::Error>) {
         match (self, result) {
             (Ticket::Unary { out, .. }, result) => drop(out.send(result)),

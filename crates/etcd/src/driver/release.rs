@@ -1,9 +1,6 @@
-//! Large files give their room back in small steps.
+//! Frees the disk space of large deleted files incrementally.
 //!
-//! When the last name and the last handle of a file go, the file system frees all of it at once, and on many machines tells
-//! the device, too (mount option `discard`). Everybody's syncs wait for that: 50 to 120 ms for a log segment, a second for a
-//! database of some GiB. So what log and page store delete or replace is kept open here, shortened bit by bit, and closed
-//! then; not before its folder was synced, since until then a crash may bring its name back.
+//! When a file's last link and handle are gone, the file system frees all its blocks at once, and with the `discard` mount option also trims the device. That blocks all syncs for 50 to 120 ms for a WAL segment, or a second for a database of several GiB. Deleted or replaced WAL and backend files are therefore kept open and truncated in small steps. This starts only after their directory is synced, because until then a crash can restore the file.
 
 use parking_lot::Mutex;
 use std::fs::File;
@@ -13,39 +10,42 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
-/// Freed in one go, while the log's sync waits: 4 MiB took 1 to 4 ms, which showed in the p99 of puts. Bytes.
+/// Bytes to free per truncation, during which WAL syncs are blocked. Steps of 4 MiB took 1 to 4 ms and raised put p99 latency.
 const STEP: u64 = 1 << 20;
-/// After a step at least; twice as long as it took, where that is longer.
+/// Minimum pause after each truncation. The pause is twice the truncation time if that is longer.
 const PAUSE: Duration = Duration::from_millis(5);
-/// Where less is free, somebody may wait for the room: it comes back at once. Bytes.
+/// Free disk space, in bytes, below which deleted files are freed immediately because writes may need the space.
 const SHORT: u64 = 1 << 30;
-/// How often is looked whether others still read a file, and for how long: then it is theirs to free.
+/// Interval between checks of whether a deleted file is still open elsewhere.
 const LOOK: Duration = Duration::from_millis(500);
+/// How long to wait for other handles to close. After that, the last close frees the file all at once.
 const LOOKS: Duration = Duration::from_secs(600);
 
-/// Frees files, by a thread of its own.
+/// Frees the disk space of deleted files on a background thread.
 #[derive(Debug)]
 pub struct Release {
     thread: Sender<File>,
-    /// Files without a name, and the folders that have to be synced before.
+    /// Unlinked files, each with the directory that must be synced before the file is truncated.
     unsynced: Mutex<Vec<(PathBuf, File)>>,
 }
 
 impl Release {
+    /// Starts the thread that frees deleted files.
+    ///
     /// # Errors
-    /// The operating system gave no thread.
+    /// The thread could not be spawned.
     pub fn start() -> io::Result<Release> {
         let (thread, files) = channel();
         super::background("release".into(), move || run(&files))?;
         Ok(Release { thread, unsynced: Mutex::default() })
     }
 
-    /// Does what takes the name from the file at `path`, which is to be freed if that was its last.
+    /// Runs `unlink`, which removes or replaces `path`, and schedules the old file to be freed if that was its last link.
     ///
     /// # Errors
-    /// Those of `unlink`.
+    /// Returns the error of `unlink`.
     pub fn after(&self, path: &Path, unlink: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        // One that is not there, or may not be opened, has nothing to be freed by us.
+        // A file that is missing, small or cannot be opened is left to the file system.
         let file = File::options().write(true).open(path).ok().filter(|file| size(file) > STEP);
         unlink()?;
         if let (Some(file), Some(folder)) = (file, path.parent()) {
@@ -54,10 +54,10 @@ impl Release {
         Ok(())
     }
 
-    /// The names in `folder` are durable.
+    /// Reports that `dir` was synced, so the files unlinked from it may be freed.
     pub fn synced(&self, folder: &Path) {
         for (_, file) in self.unsynced.lock().extract_if(.., |(of, _)| of == folder) {
-            // Without the thread, at the process's end, the room is freed at once.
+            // If the thread has exited during shutdown, dropping the file frees it all at once.
             drop(self.thread.send(file));
         }
     }
@@ -83,16 +83,16 @@ fn run(leftovers: &Receiver<File>) {
     }
 }
 
-/// Frees the file if it has no name and nobody else has it open; `false` while somebody has.
+/// Frees the file if it has no links and no other open handles. Returns `false` if it is still open elsewhere and should be retried.
 fn is_done(file: &File) -> bool {
-    // Another name, a backup's hard link say, keeps all of it.
+    // Never truncate a file that has another hard link, such as a backup.
     if file.metadata().map_or(true, |m| m.nlink() > 0) {
         return true;
     }
     match disk::is_only_user(file) {
         Ok(true) => shorten(file),
         Ok(false) => return false,
-        // File systems without leases.
+        // The file system does not support file leases, so other handles cannot be detected. Just close the file.
         Err(_) => {}
     }
     true
@@ -107,7 +107,7 @@ fn shorten(file: &File) {
     while left > 0 && !is_short(file) {
         left = left.saturating_sub(STEP);
         let begun = Instant::now();
-        // It goes when it is closed.
+        // If truncation fails, closing the file frees the rest.
         if file.set_len(left).is_err() {
             return;
         }
@@ -123,15 +123,15 @@ mod tests {
 
     fn large(name: &str) -> PathBuf {
         let path = std::env::temp_dir().join(format!("oxetcd-release-{}-{name}", std::process::id()));
-        fs::write(&path, vec![7; 3 * STEP as usize]).expect("a file");
+        fs::write(&path, vec![7; 3 * STEP as usize]).expect("write test file");
         path
     }
 
     fn open(path: &Path) -> File {
-        File::options().write(true).open(path).expect("it is there")
+        File::options().write(true).open(path).expect("open test file")
     }
 
-    /// Some network file systems can't tell who has a file open; there files are freed at once.
+    /// Returns whether the file system supports file leases. Some network file systems do not, and their files are freed all at once.
     fn has_leases(file: &File) -> bool {
         let answer = disk::is_only_user(file);
         println!("{answer:?}");
@@ -141,23 +141,23 @@ mod tests {
     #[test]
     fn what_has_another_name_or_reader_stays_whole() {
         let (path, backup) = (large("a"), large("b"));
-        fs::remove_file(&backup).expect("made to have its name");
-        fs::hard_link(&path, &backup).expect("linked");
-        let (file, reader) = (open(&path), File::open(&path).expect("readable"));
-        fs::remove_file(&path).expect("removed");
-        assert!(is_done(&file), "a backup's hard link keeps it");
-        fs::remove_file(&backup).expect("removed");
+        fs::remove_file(&backup).expect("remove placeholder file");
+        fs::hard_link(&path, &backup).expect("create hard link");
+        let (file, reader) = (open(&path), File::open(&path).expect("open file for reading"));
+        fs::remove_file(&path).expect("remove file");
+        assert!(is_done(&file), "a hard-linked file should be left alone");
+        fs::remove_file(&backup).expect("remove hard link");
         let waits = has_leases(&file);
-        assert_eq!(is_done(&file), !waits, "somebody reads it");
+        assert_eq!(is_done(&file), !waits, "reclaiming should wait for the open reader");
         assert_eq!(size(&reader), 3 * STEP);
         drop(reader);
         assert!(is_done(&file));
-        assert!(!waits || is_short(&file) || size(&file) == 0, "{} are left", size(&file));
+        assert!(!waits || is_short(&file) || size(&file) == 0, "{} bytes were not freed", size(&file));
     }
 
-    /// Handles that this process has of files without a name.
+    /// Counts this process's open descriptors of deleted files whose path ends with `name`.
     fn nameless(name: &str) -> usize {
-        let descriptors = fs::read_dir("/proc/self/fd").expect("Linux").flatten();
+        let descriptors = fs::read_dir("/proc/self/fd").expect("procfs is mounted").flatten();
         let name = format!("{name} (deleted)");
         let is_ours = |to: PathBuf| to.to_string_lossy().ends_with(&name);
         descriptors.filter(|fd| fs::read_link(fd.path()).is_ok_and(is_ours)).count()
@@ -165,18 +165,18 @@ mod tests {
 
     #[test]
     fn files_are_freed_by_the_thread_when_their_folder_is_synced() {
-        let release = Release::start().expect("a thread");
+        let release = Release::start().expect("start reclaimer thread");
         let (path, next) = (large("old"), large("next"));
-        release.after(&path, || fs::rename(&next, &path)).expect("replaced");
-        release.after(&path, || fs::remove_file(&path)).expect("removed");
-        let missing = release.after(&path, || fs::remove_file(&path)).expect_err("it is gone");
+        release.after(&path, || fs::rename(&next, &path)).expect("replace file");
+        release.after(&path, || fs::remove_file(&path)).expect("remove file");
+        let missing = release.after(&path, || fs::remove_file(&path)).expect_err("the file was already removed");
         assert_eq!(missing.kind(), io::ErrorKind::NotFound);
         release.synced(Path::new("elsewhere"));
         assert_eq!(nameless("-old"), 2);
-        release.synced(path.parent().expect("a folder"));
+        release.synced(path.parent().expect("path has a parent directory"));
         let until = Instant::now() + Duration::from_secs(30);
         while nameless("-old") > 0 {
-            assert!(Instant::now() < until, "{} are still open", nameless("-old"));
+            assert!(Instant::now() < until, "{} deleted files are still open", nameless("-old"));
             std::thread::yield_now();
         }
     }

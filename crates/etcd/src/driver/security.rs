@@ -1,5 +1,4 @@
-//! TLS as the flags ask for it: which files and rules clients and peers get, self-made certificates, and etcd's texts for
-//! what does not fit.
+//! Builds the client and peer TLS configuration from the flags, including self-signed certificates. Error messages match Go etcd's.
 
 use super::join::names_of;
 use crate::config::{Config, Url, gates::Gate, joined, tls_version};
@@ -11,24 +10,24 @@ use std::sync::Arc;
 use tls::{Live, Settings, self_made};
 use tracing::{info, warn};
 
-/// What clients' connections may speak: gRPC's protocol, and what everybody has.
+/// ALPN protocols offered to clients: HTTP/2 for gRPC, and HTTP/1.1.
 const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
 
-/// The files in use.
+/// The loaded TLS certificates and keys for client and peer connections.
 #[derive(Clone)]
 pub struct Credentials {
-    /// `None`: clients are served without TLS.
+    /// TLS files for client listeners, or `None` if clients are served without TLS.
     pub clients: Option<Arc<Live>>,
-    /// What peers are dialled with, and served with unless it has no certificate.
+    /// TLS files for dialing peers. They are also used to serve peers if they include a certificate.
     pub peers: Arc<Live>,
     pub connector: Arc<dyn peer::Connector>,
 }
 
 impl Credentials {
-    /// Reads the files; makes those that the flags ask for.
+    /// Loads the TLS files, generating self-signed certificates if auto TLS is enabled.
     ///
     /// # Errors
-    /// etcd's text for files that are missing or don't go together.
+    /// A file is missing, or a certificate and key do not match.
     pub fn open(config: &Config) -> Result<Credentials, Fatal> {
         let (clients, peers) = (of_clients(config)?, of_peers(config)?);
         let urls = [&config.listen_client_urls, &config.listen_client_http_urls, &config.listen_metrics_urls];
@@ -46,7 +45,7 @@ impl Credentials {
         Ok(Credentials { clients, peers, connector })
     }
 
-    /// The sets of files, for metrics; of those without a certificate there is nothing to tell.
+    /// Returns expiry and reload metrics for the client and peer TLS files. Sets without a certificate are omitted.
     pub fn figures(&self) -> Vec<FileFigures> {
         let sets = self.clients.iter().map(|live| ("client", live)).chain([("peer", &self.peers)]);
         let figures = |(side, live): (&'static str, &Arc<Live>)| FileFigures {
@@ -59,10 +58,10 @@ impl Credentials {
         sets.map(figures).filter(|figures| !figures.days.is_empty()).collect()
     }
 
-    /// How clients are let in by `url`, which is an encrypted one.
+    /// Returns the TLS acceptor for client URL `url`.
     ///
     /// # Errors
-    /// etcd's text: there is no certificate, or nobody to trust.
+    /// The server certificate or a required trusted CA is missing.
     pub fn guard(&self, config: &Config, url: &Url) -> Result<Guard, Fatal> {
         let missing = || {
             Fatal::new(format!(
@@ -74,10 +73,10 @@ impl Credentials {
         Ok(Guard { server: Arc::new(server), names_users: config.client_cert_auth, addresses: None })
     }
 
-    /// How scrapers are let in by an encrypted `--listen-metrics-urls`: as clients, and from where their certificates say.
+    /// Returns the TLS acceptor for `--listen-metrics-urls`. It uses the client TLS settings, and also checks certificate SANs against the remote address.
     ///
     /// # Errors
-    /// etcd's text: there is no certificate, or nobody to trust.
+    /// The server certificate or a required trusted CA is missing.
     pub fn metrics_guard(&self, config: &Config) -> Result<Guard, Fatal> {
         let missing =
             || Fatal::new("client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url");
@@ -87,10 +86,10 @@ impl Credentials {
         Ok(Guard { server, names_users: false, addresses })
     }
 
-    /// How peers are let in by `url`, which is an encrypted one.
+    /// Returns the TLS acceptor for peer URL `url`.
     ///
     /// # Errors
-    /// etcd's text: there is no certificate, or nobody to trust.
+    /// The peer certificate or a required trusted CA is missing.
     pub fn gate(&self, config: &Config, url: &Url) -> Result<peer::Gate, Fatal> {
         let addresses = peers_names(config);
         let failed = |why| Fatal::new(format!("cannot listen on TLS for {}: {why}", url.authority()));
@@ -98,18 +97,17 @@ impl Credentials {
     }
 }
 
-/// How the names in members' certificates are compared with where they connect from, if they are.
+/// Returns the resolver for checking a peer certificate's SANs against the remote address, or `None` if that check is disabled.
 fn peers_names(config: &Config) -> Option<tls::NamesOf> {
     (!config.peer_skip_client_san_verification).then(names_of)
 }
 
-/// … and those in scrapers'.
+/// Returns the resolver for checking a metrics client certificate's SANs against the remote address, or `None` if that check is disabled.
 fn scrapers_names(config: &Config) -> Option<tls::NamesOf> {
     (!config.client_skip_client_san_verification).then(names_of)
 }
 
-/// Where peers shall see us come from (gate `SetMemberLocalAddr`; etcd `InferLocalAddr`): the first address of
-/// --initial-advertise-peer-urls that other hosts can reach.
+/// Returns the source address for peer connections (feature gate `SetMemberLocalAddr`, etcd `InferLocalAddr`): the first IP in `--initial-advertise-peer-urls` that is neither loopback nor unspecified.
 fn local_address(config: &Config) -> Option<IpAddr> {
     if !config.enabled(Gate::SetMemberLocalAddr) {
         return None;
@@ -170,8 +168,7 @@ fn of_peers(config: &Config) -> Result<Settings, Fatal> {
         client_cert_auth: config.peer_client_cert_auth,
         allowed_cns: config.peer_cert_allowed_cn.clone(),
         allowed_hostnames: config.peer_cert_allowed_hostname.clone(),
-        // As etcd: certificates are for the domain that names the members, unless somebody else vouches for them; but only for as
-        // long as the domain is asked. Later members know one another's addresses.
+        // As in Go etcd, SRV discovery without a trusted CA verifies peer certificates against the discovery domain. This applies only to the first start, because members know each other's addresses afterward.
         server_name: Some(config.discovery_srv.clone()).filter(|domain| {
             !domain.is_empty() && config.peer_trusted_ca_file.is_empty() && !crate::config::has_log(config)
         }),
@@ -209,7 +206,7 @@ fn without_verification(config: &Config, settings: &Settings, endpoint: &str) ->
     common(config)
 }
 
-/// Nobody else has signed these, so nobody's are verified.
+/// Adds a self-signed certificate to `settings`. Verification is disabled, because no CA has signed such certificates.
 fn with_self_made(config: &Config, settings: Settings, folder: &str, urls: &[Url]) -> Result<Settings, Fatal> {
     let hosts: Vec<String> = urls.iter().map(|url| url.host.clone()).collect();
     let folder = config.data_path().join("fixtures").join(folder);

@@ -1,4 +1,4 @@
-//! `apply request took too long`: what takes longer than `--warning-apply-duration` (etcd `txn.WarnOfExpensive…`).
+//! Logs `apply request took too long` for requests slower than `--warning-apply-duration` (etcd `txn.WarnOfExpensive…`).
 
 use super::trace;
 use rpc::metrics;
@@ -6,7 +6,7 @@ use server::{Request, Response};
 use std::time::{Duration, Instant};
 use tracing::warn;
 
-/// Tells of a read that took long since it was begun, or since it was asked for.
+/// Logs a warning if a read was slow to execute, and a trace if it was slow including its time in the queue.
 pub fn read(
     request: &Request,
     outcome: Result<&Response, String>,
@@ -30,10 +30,10 @@ pub fn read(
     metrics::SLOW_APPLY.inc();
 }
 
-/// Tells of entries that took `each` so long, as equal parts of their batch; up to `index`.
+/// Logs a slow batch of `count` entries that ends at `index`. `per_entry` is their average apply time.
 pub fn entries(count: u64, index: u64, each: Duration, slow: Duration) {
     let first = (index + 1).saturating_sub(count);
-    let text = if count == 1 { format!("entry {index}") } else { format!("entries {first} to {index}, each") };
+    let text = if count == 1 { format!("entry {index}") } else { format!("entries {first} to {index} (average per entry)") };
     tell("", &text, "", None, each, slow);
     metrics::SLOW_APPLY.add(count);
 }

@@ -1,8 +1,7 @@
-//! Spans of calls for an OpenTelemetry collector, over OTLP/gRPC without TLS, as Go's etcd sends them
-//! (`--enable-distributed-tracing`): sampled by the trace that a call is a part of, else by `--distributed-tracing-sampling-rate`.
+//! Exports RPC spans to an OpenTelemetry collector over plaintext OTLP/gRPC, as Go etcd does with `--enable-distributed-tracing`. Sampling follows the parent trace if there is one, and otherwise `--distributed-tracing-sampling-rate`.
 //!
 //! ```text
-//! call ends ─► queue of 2048, past which spans are lost ─► a thread of the SDK's, every 5 s or 512 spans ─► collector
+//! RPC ends ─► queue (2048 spans, excess dropped) ─► SDK thread (every 5 s or 512 spans) ─► collector
 //! ```
 //!
 //! Spans contain keys, but no values or credentials.
@@ -34,27 +33,27 @@ use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::Endpoint;
 use tracing::{debug, info, warn};
 
-/// Of how many spans the rate says how many are collected.
+/// Denominator of the sampling rate, which is given in spans per million.
 const MILLION: f64 = 1_000_000.0;
 /// Maximum characters of a status message in a span, because a message may quote a request header of any size.
 const MESSAGE_MAX: usize = 1024;
-/// How long a stop waits for the collector to take the last spans.
+/// How long shutdown waits for the remaining spans to be exported.
 const LAST: Duration = Duration::from_secs(2);
 
-/// The way to the collector; what is left goes there when it is dropped.
+/// The connection to the OpenTelemetry collector. Dropping it flushes the remaining spans.
 pub struct Collector {
     provider: SdkTracerProvider,
     tracer: Arc<Recorder>,
-    /// Ends the connection's thread.
+    /// Dropping this stops the thread that drives the collector connection.
     end: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Collector {
-    /// The one that the flags name, if they do. It is connected to when there is something to be sent.
+    /// Creates the span exporter if tracing is enabled. It connects on the first export.
     ///
     /// # Errors
-    /// Its address is none, or there is no thread.
+    /// The collector address is invalid, or the thread could not be spawned.
     pub fn of(config: &Config) -> Result<Option<Collector>, Fatal> {
         if !config.enable_distributed_tracing {
             return Ok(None);
@@ -71,7 +70,7 @@ impl Collector {
         };
         let exporter = Telling { inner: exporter.map_err(|e| failed(e.to_string()))?, failing: AtomicBool::new(false) };
         let (end, ended) = oneshot::channel::<()>();
-        // A sender that is gone ends it, too.
+        // The thread exits when the shutdown sender is dropped.
         let thread = super::spawn("spans", move || runtime.block_on(async { drop(ended.await) }))?;
         let provider = SdkTracerProvider::builder()
             .with_batch_exporter(exporter)
@@ -92,7 +91,7 @@ impl Collector {
         Ok(Some(Collector { provider, tracer, end: Some(end), thread: Some(thread) }))
     }
 
-    /// Who makes the spans.
+    /// Returns the tracer that creates RPC spans.
     pub fn spans(&self) -> Arc<dyn Spans> {
         self.tracer.clone()
     }
@@ -101,11 +100,11 @@ impl Collector {
 impl Drop for Collector {
     fn drop(&mut self) {
         if let Err(e) = self.provider.shutdown_with_timeout(LAST) {
-            warn!(error = %e, "the last spans did not reach the collector");
+            warn!(error = %e, "failed to flush tracing spans at shutdown");
         }
         drop(self.end.take());
         if self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            warn!("the thread of the collector's connection panicked");
+            warn!("the span exporter thread panicked");
         }
     }
 }
@@ -139,7 +138,7 @@ impl Service<http::Uri> for Dialer {
     }
 }
 
-/// As in Go: a rate of 0 collects what others' traces ask for, and nothing else.
+/// Returns the sampler for root spans. As in Go etcd, a rate of 0 records only spans whose parent trace is sampled.
 fn sampler(rate: i64) -> Sampler {
     match rate {
         0 => Sampler::AlwaysOff,
@@ -154,7 +153,7 @@ fn resource(config: &Config) -> Resource {
     Resource::builder_empty().with_attributes([name].into_iter().chain(id)).build()
 }
 
-/// Makes spans.
+/// Creates OpenTelemetry spans for RPCs.
 #[derive(Debug)]
 struct Recorder {
     tracer: SdkTracer,
@@ -180,7 +179,7 @@ impl Spans for Recorder {
     }
 }
 
-/// A call's headers of W3C's trace context.
+/// The W3C trace context headers of a request.
 struct Headers<'a>(&'a Origin<'a>);
 
 impl Extractor for Headers<'_> {
@@ -230,7 +229,7 @@ impl Span for OpenSpan {
     fn end(&self, code: Code, message: &str) {
         let span = self.context.span();
         span.set_attribute(KeyValue::new("rpc.response.status_code", name(code)));
-        // Whose fault it is: the others are the client's.
+        // Mark the span as failed only for server errors. The other codes indicate client errors.
         if matches!(
             code,
             Code::Unknown
@@ -246,7 +245,7 @@ impl Span for OpenSpan {
     }
 }
 
-/// gRPC's name of a code.
+/// Returns the canonical name of a gRPC status code.
 fn name(code: Code) -> &'static str {
     match code {
         Code::Ok => "OK",
@@ -269,7 +268,7 @@ fn name(code: Code) -> &'static str {
     }
 }
 
-/// Tells the log when the collector can't be reached, and when it can again.
+/// A span exporter that logs when exports start failing and when they recover.
 #[derive(Debug)]
 struct Telling {
     inner: SpanExporter,
@@ -282,8 +281,8 @@ impl sdk::SpanExporter for Telling {
         let outcome = self.inner.export(batch).await;
         let failed_before = self.failing.swap(outcome.is_err(), Ordering::Relaxed);
         match &outcome {
-            Err(e) if !failed_before => warn!(error = %e, spans, "the collector takes no spans; they are lost"),
-            Ok(()) if failed_before => info!("the collector takes spans again"),
+            Err(e) if !failed_before => warn!(error = %e, spans, "failed to export tracing spans; dropping them"),
+            Ok(()) if failed_before => info!("tracing span export recovered"),
             _ => {}
         }
         outcome

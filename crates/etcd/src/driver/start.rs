@@ -1,4 +1,4 @@
-//! Bringing one member up and down: from a checked configuration to threads and sockets, and back.
+//! Starts a member's threads and sockets from a validated configuration, and shuts them down.
 
 use super::auth::Auth;
 use super::brake::Brake;
@@ -25,35 +25,34 @@ use store::watch::Hub;
 use tokio::sync::watch;
 use tracing::{info, warn};
 
-/// Calls that may wait for the core; beyond it clients are told that there are too many.
+/// Maximum number of requests queued for the core thread. Further requests fail with `too many requests`.
 pub(super) const INBOX_MAX: usize = 65_536;
-/// Bytes of changes that wait for a checkpoint before one starts; four times as much memory where they are deletions.
+/// Bytes of unflushed changes that trigger a backend flush. Deletions may use four times as much memory.
 const CHECKPOINT_BYTES: usize = 2 << 20;
-/// … and how long the oldest waits, ms: the log holds it meanwhile.
+/// Default maximum time before a change is flushed to the backend. The WAL keeps it durable until then.
 const CHECKPOINT_MS: u64 = 5_000;
-/// Default for [`Choices::idle_checkpoints`]: enough for the entries of a start followed by a short script.
+/// Default for [`Tuning::idle_flushes`]: enough for the entries written at startup followed by a short script.
 const IDLE_CHECKPOINTS: u64 = 16;
-/// Changes that may wait for a slow disk, or for a defragmentation; beyond it clients are told that there are too many
-/// requests. Bytes.
+/// Memory limit, in bytes, for changes that wait for a slow disk or a defragmentation. Beyond it, writes fail with `too many requests`.
 pub(super) const UNWRITTEN_BYTES: usize = 512 << 20;
-/// Page cache budget, bytes; only reads of keys fill it. Pages that it lacks are mostly in the kernel's, some microseconds away.
+/// Size of the backend page cache in bytes. Only key reads fill it. A miss usually hits the kernel's page cache and costs a few microseconds.
 const PAGE_CACHE_BYTES: usize = 96 << 20;
-/// Threads for lists, and as many for single keys: one for each processor, but not more.
+/// Bounds on the size of the list and single-key reader pools, which otherwise have one thread per CPU.
 const READER_THREADS: std::ops::RangeInclusive<usize> = 2..=8;
 
-/// Why a member ended that nothing was wrong with.
+/// The reason for a clean shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
-    /// SIGINT or SIGTERM came: its number.
+    /// The process received SIGINT or SIGTERM. Holds the signal number.
     Signal(i32),
-    /// The cluster has removed it.
+    /// The member was removed from the cluster.
     Removed,
 }
 
 /// Runs the member until SIGINT or SIGTERM, or until it is removed from its cluster.
 ///
 /// # Errors
-/// Anything that keeps it from starting or stopping cleanly; what `verify` asks for and does not hold.
+/// The member failed to start or to stop cleanly, or a check enabled in `verify` failed.
 pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
     let clock = Clock::start();
     if config.memory_mlock {
@@ -84,7 +83,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
     }
     if verify.any() {
         member.verify(verify)?;
-        info!("verification of the state and of its files successful at the start");
+        info!("verification of state and data files successful at startup");
     }
     let identity = member.identity();
     events::booted(config, &member, booting.elapsed());
@@ -210,7 +209,7 @@ pub fn run(config: &Config, verify: Verify) -> Result<End, Fatal> {
     drop(collector);
     // The core may be gone already; then there is nothing left to stop.
     drop(inbox.send(core::Message::Stop));
-    core.join().map_err(|_| Fatal::new("the core's thread panicked"))?;
+    core.join().map_err(|_| Fatal::new("the core thread panicked"))?;
     let sockets = config.listen_peer_urls.iter().filter_map(Url::socket_path);
     sockets.for_each(|path| net::remove_socket(path.as_ref()));
     events::closed(config);
@@ -230,14 +229,14 @@ fn tell_of_sockets(config: &Config) {
 fn boot_config(config: &Config, initial: Result<Beginning, String>, clock: Clock) -> Result<BootConfig, Fatal> {
     let data_dir = config.data_path();
     let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-    let wall_ms = millis(wall.map_err(|e| Fatal::new(format!("the system's clock is before 1970: {e}")))?);
+    let wall_ms = millis(wall.map_err(|e| Fatal::new(format!("the system clock is set before 1970: {e}")))?);
     let size = |n: u64| usize::try_from(n).unwrap_or(usize::MAX);
     // As in etcd, 0 selects the default for both snapshot settings.
     let defaults = Config::default();
     let or_default = |given: u64, default: u64| if given == 0 { default } else { given };
     let snapshot_count = or_default(config.snapshot_count, defaults.snapshot_count);
     let mut seed = [0; 8];
-    getrandom::fill(&mut seed).map_err(|e| Fatal::new(format!("the system gives no random numbers: {e}")))?;
+    getrandom::fill(&mut seed).map_err(|e| Fatal::new(format!("failed to get a random seed from the OS: {e}")))?;
     Ok(BootConfig {
         disk: measured(!config.unsafe_no_fsync)?,
         data_dir,
@@ -245,7 +244,7 @@ fn boot_config(config: &Config, initial: Result<Beginning, String>, clock: Clock
         wal: wal::WalOptions::default(),
         store: store::Options {
             cache_bytes: PAGE_CACHE_BYTES,
-            // As bbolt: the operating system's, so that pages and file system blocks agree.
+            // Use the OS page size, as bbolt does, so that pages align with file system blocks.
             page_size: u32::try_from(rustix::param::page_size()).ok(),
             quota_bytes: config.quota_bytes(),
             min_lease_ttl: config.min_lease_ttl(),
@@ -301,7 +300,7 @@ fn choices(config: &Config) -> Choices {
     }
 }
 
-/// How long changes wait at most. Who asks for a shorter time than a millisecond gets that.
+/// Returns the backend flush interval: `--backend-batch-interval` with a minimum of 1 ms, or the default if it is unset.
 fn checkpoint_ms(config: &Config) -> u64 {
     match config.backend_batch_interval {
         Duration::ZERO => CHECKPOINT_MS,
@@ -320,7 +319,7 @@ mod tests {
     fn booted(text: &str) -> BootConfig {
         let mut config = Config::default();
         crate::config::read_file(text, &mut config).unwrap();
-        boot_config(&config, Err("nobody".into()), Clock::start()).unwrap()
+        boot_config(&config, Err("unused".into()), Clock::start()).unwrap()
     }
 
     #[test]

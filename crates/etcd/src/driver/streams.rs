@@ -1,8 +1,6 @@
 //! The server side of `KV.RangeStream` and `Maintenance.Snapshot`.
 //!
-//! Both are pulled by the transport: a bounded step runs on a reader thread only when the client has room for its result.
-//! While the client is not reading, a stream uses no thread and holds no [`Applied`]. A RangeStream then pins nothing; what a
-//! Snapshot stream pins is bounded by [`super::image`].
+//! Both are pulled by the transport: a bounded step runs on a reader thread only when the client can accept its result. While the client is not reading, a stream uses no thread and holds no [`Applied`]. A RangeStream then pins nothing, and [`super::db_snapshot`] bounds the pages that a Snapshot stream pins.
 //!
 //! Every step checks the caller's current permissions, so revoking them ends the stream.
 

@@ -1,12 +1,11 @@
-//! `starting an etcd server`: the settings that count, in one line of the log, with the names that etcd's line has for
-//! them (etcd `embed.print`). Scripts look some of them up there.
+//! The `starting an etcd server` log line, which lists the effective settings. It uses Go etcd's field names (`embed.print`), because scripts parse some of them.
 
 use crate::config::{Config, Url};
 use crate::logging::{Level, Note};
 use go::{format_duration, format_nanoseconds};
 use std::time::Duration;
 
-/// Logs it. `has_log`: the member is not new.
+/// Logs the startup configuration. `has_wal` is whether the member was already initialized.
 pub fn log(config: &Config, has_log: bool) {
     let note = Note::new(Level::Info, "starting an etcd server");
     [program, place, timing, addresses, limits, checks, discovery]
@@ -20,7 +19,7 @@ fn urls(urls: &[Url]) -> Vec<String> {
 }
 
 fn program(note: Note, _: &Config) -> Note {
-    // What a quota leaves of the processors, and how many there are to run on: as Go tells the two apart.
+    // Like Go etcd, report both the CPU count that the quota allows and the number of CPUs available.
     let within_quota = std::thread::available_parallelism().map_or(1, usize::from);
     let there = rustix::thread::sched_getaffinity(None).map_or(1, |set| set.count());
     note.text("etcd-version", api::version::SERVER)
@@ -71,14 +70,14 @@ fn limits(note: Note, config: &Config) -> Note {
         .with("max-learners", config.max_learners)
         .with("pre-vote", config.pre_vote)
         .text("feature-gates", &config.feature_gates.to_string())
-        // Whatever was given.
+        // This field is always `write-only`, regardless of the flag.
         .text("v2-deprecation", "write-only")
 }
 
 fn checks(note: Note, config: &Config) -> Note {
     let retention = match config.auto_compaction() {
         Ok(Some(server::Policy::Periodic { period_ms })) => Duration::from_millis(period_ms),
-        // As etcd: so many nanoseconds.
+        // As in Go etcd, the revision count is printed as a duration in nanoseconds.
         Ok(Some(server::Policy::Revision { retention })) => Duration::from_nanos(retention.unsigned_abs()),
         Ok(None) | Err(_) => Duration::ZERO,
     };
@@ -93,7 +92,7 @@ fn checks(note: Note, config: &Config) -> Note {
 }
 
 fn discovery(note: Note, config: &Config) -> Note {
-    // Who may join would know from the token; as in etcd it is shown. The password is not.
+    // The discovery token is logged, as in Go etcd, although it allows joining the cluster. The password is not logged.
     let user = config.discovery_user.split(':').next().unwrap_or_default();
     note.text("discovery-token", &config.discovery_token)
         .text("discovery-endpoints", &config.discovery_endpoints.join(","))

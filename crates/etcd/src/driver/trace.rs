@@ -1,5 +1,4 @@
-//! What took long, step by step: a line `trace` for each request of keys that took longer than 100 ms (etcd `traceutil`). As
-//! there, only steps are told that had a good part of it.
+//! Logs a `trace` line with per-step timings for each KV request that takes over 100 ms. As in Go etcd's `traceutil`, only steps that took a significant share of the time are listed.
 
 use crate::logging::{self, Level, Note};
 use serde_json::Value;
@@ -8,18 +7,18 @@ use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-/// etcd `traceThreshold`.
+/// Requests that take longer than this are traced (etcd `traceThreshold`).
 const LONG: Duration = Duration::from_millis(100);
 const AGREEMENT: &str = "agreement among raft nodes before linearized reading";
 
-/// Traces so far: their numbers.
+/// Counter that assigns trace IDs.
 static COUNT: AtomicU32 = AtomicU32::new(0);
 
 fn is_told(asked: Instant, ended: Instant) -> bool {
     ended.saturating_duration_since(asked) > LONG && logging::enabled(Level::Info)
 }
 
-/// Tells of a read if it was asked for long ago. `begun`: when somebody began to look at the keys.
+/// Logs a trace if a read was slow. `received` is when the request arrived, and `started` is when its execution began.
 pub fn read(request: &Request, response: Option<&Response>, asked: Instant, begun: Instant) {
     let ended = Instant::now();
     if !is_told(asked, ended) {
@@ -48,7 +47,7 @@ pub fn read(request: &Request, response: Option<&Response>, asked: Instant, begu
     tell(operation, &detail, asked, &[(first, begun), ("range keys", ended)]);
 }
 
-/// Tells of a write if it was asked for long ago.
+/// Logs a trace if a write was slow.
 pub fn written(response: &Response, asked: Instant, ended: Instant) {
     if !is_told(asked, ended) {
         return;
@@ -76,7 +75,7 @@ fn revision(response: &Response) -> String {
     header.as_ref().map_or_else(String::new, |header| format!("response_revision:{}; ", header.revision))
 }
 
-/// The steps that had more than an even share of `LONG`, each until its moment.
+/// Formats the steps that took more than an equal share of `TRACE_THRESHOLD`. Each step is given as its name and end time.
 fn long_steps(begun: Instant, steps: &[(&str, Instant)]) -> Vec<String> {
     let share = LONG / u32::try_from(steps.len() + 1).unwrap_or(u32::MAX);
     let mut before = begun;

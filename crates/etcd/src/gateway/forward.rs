@@ -1,4 +1,4 @@
-//! Connections of clients, each with one to a member: bytes go both ways until both sides have ended.
+//! Accepts client connections and copies bytes between each client and a member until both sides have closed.
 
 use super::remotes::Remotes;
 use cobra::Exit;
@@ -9,20 +9,20 @@ use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 
-/// Bytes of each way of a connection that wait for the other side.
+/// Size of the copy buffer for each direction of a connection, in bytes.
 const BUFFER_BYTES: usize = 32 << 10;
-/// Descriptors for everything else.
+/// Number of file descriptors reserved for uses other than proxied connections.
 const RESERVED_DESCRIPTORS: u64 = 32;
-/// Pause after a failed accept.
+/// Delay before retrying a failed `accept`.
 const ACCEPT_BREATH: Duration = Duration::from_millis(50);
-/// A side that is gone without a word is found out by probes: after so long in silence, and between them (Go's defaults).
+/// Idle time before the first TCP keepalive probe, and the interval between probes (Go's defaults).
 const PROBE_AFTER: Duration = Duration::from_secs(15);
 const PROBES: u32 = 9;
 
-/// Serves connections for ever. No more are accepted than there are descriptors for; the others wait in the backlog.
+/// Accepts and forwards connections forever. Connections beyond the file descriptor limit wait in the listen backlog.
 ///
 /// # Errors
-/// The limit of descriptors leaves none.
+/// Fails if the file descriptor limit is too low for a single connection.
 pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), Exit> {
     let allowed = connections_allowed();
     if allowed == 0 {
@@ -36,7 +36,7 @@ pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), 
             match listener.accept().await {
                 Ok((client, _)) => break client,
                 Err(e) => {
-                    // Out of descriptors, or the client is gone already: go on after a breath.
+                    // The process is out of file descriptors, or the client already disconnected. Back off and retry.
                     tracing::warn!(error = %go::os_text(&e), "failed to accept a client connection");
                     tokio::time::sleep(ACCEPT_BREATH).await;
                 }
@@ -50,7 +50,7 @@ pub async fn accept(listener: TcpListener, remotes: Arc<Remotes>) -> Result<(), 
     }
 }
 
-/// Two descriptors a connection.
+/// Raises the file descriptor limit and returns the maximum number of connections, each of which uses two descriptors.
 fn connections_allowed() -> usize {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
@@ -62,17 +62,17 @@ fn connections_allowed() -> usize {
     usize::try_from(pairs).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS)
 }
 
-/// A side that ends its half is told of to the other; one that breaks off ends both.
+/// Forwards one client connection to a member. A half-close is propagated, and an error on either side closes both.
 async fn forward(mut client: TcpStream, remotes: &Remotes) {
     let Some(mut member) = remotes.connect().await else { return };
     for stream in [&client, &member] {
         if let Err(e) = prepare(stream) {
-            tracing::debug!(error = %e, "a connection has no probes");
+            tracing::debug!(error = %e, "failed to set TCP socket options");
         }
     }
     let copied = tokio::io::copy_bidirectional_with_sizes(&mut client, &mut member, BUFFER_BYTES, BUFFER_BYTES).await;
     if let Err(e) = copied {
-        tracing::debug!(error = %go::os_text(&e), "a connection broke off");
+        tracing::debug!(error = %go::os_text(&e), "proxied connection failed");
     }
 }
 

@@ -1,12 +1,10 @@
-//! `etcd gateway start`: a forwarder of TCP connections to the members, which knows nothing of what is spoken.
+//! `etcd gateway start`: a protocol-agnostic TCP proxy that forwards client connections to members.
 //!
 //! ```text
 //! client ─► accept ─► forward (pick a remote, dial it, copy both ways) ─► member
 //!                         └── a dial that fails deactivates the remote ── monitor ──► active again
 //! ```
-//! Texts and exit codes are those of etcd's `etcdmain/gateway.go` and `proxy/tcpproxy`. Deliberately other than there: a
-//! connection that one side has ended is kept for the other side's last bytes, and priorities of records hold for endpoints
-//! without weights, too.
+//! Messages and exit codes match etcd's `etcdmain/gateway.go` and `proxy/tcpproxy`. There are two deliberate differences: a half-closed connection stays open until the other side finishes sending, and SRV priorities also apply to endpoints without weights.
 
 mod forward;
 mod remotes;
@@ -23,10 +21,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-/// Where `--retry-delay` is nothing to wait by (etcd `TCPProxy.Run`).
+/// Retry delay used when `--retry-delay` is zero or negative (etcd `TCPProxy.Run`).
 const RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
-/// `etcd gateway`.
+/// The `etcd gateway` command.
 pub const COMMAND: Command = Command {
     usage: "gateway <subcommand>",
     short: "gateway related command",
@@ -59,17 +57,17 @@ fn start(call: &mut Call) -> Result<(), Exit> {
     logging::start(&Settings::default()).map_err(told)?;
     Note::new(Level::Info, "Running: ").with("args", rpc::command_line()).log();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|e| told(format!("cannot start the network: {e}")))?;
+    let runtime = runtime.map_err(|e| told(format!("failed to start the async runtime: {e}")))?;
     runtime.block_on(serve(call))
 }
 
-/// Said on standard error as it stands.
+/// Prints `text` to stderr and returns exit code 1.
 fn told(text: String) -> Exit {
     cobra::tell(text);
     Exit::code(1)
 }
 
-/// Said on standard output as it stands: so does etcd with what is wrong with the flags.
+/// Prints `text` to stdout, where Go etcd's gateway reports flag errors, and returns exit code 1.
 fn said(text: &str) -> Exit {
     cobra::print(text).err().unwrap_or(Exit::code(1))
 }
@@ -101,7 +99,7 @@ async fn serve(call: &mut Call) -> Result<(), Exit> {
     forward::accept(listener, remotes).await
 }
 
-/// The endpoints of the flag, all alike.
+/// Converts `--endpoints` to SRV records of equal priority and weight.
 fn given_records(endpoints: &[String]) -> Result<Vec<Record>, Exit> {
     let record = |endpoint: &String| {
         let endpoint = without_scheme(endpoint);
@@ -119,7 +117,7 @@ fn given_records(endpoints: &[String]) -> Result<Vec<Record>, Exit> {
     endpoints.iter().map(|endpoint| record(endpoint).ok_or_else(|| failed(endpoint))).collect()
 }
 
-/// A gateway that dials itself would do so until it has no descriptors left.
+/// Rejects endpoints that resolve to the listen address, because the gateway would connect to itself until it runs out of file descriptors.
 fn check_no_loop(listen: &str, records: &[Record]) -> Result<(), Exit> {
     let (host, port) =
         split_host_port(listen).ok_or_else(|| said(&format!("failed to validate listen address: {listen}\n")))?;

@@ -1,4 +1,4 @@
-//! The endpoints of a gateway: which one is next, and which ones are left alone for a while.
+//! Endpoint selection for the gateway, with temporary deactivation of unreachable endpoints.
 
 use crate::addresses::{dial_text, join_host_port};
 use crate::logging::{Level, Note};
@@ -9,35 +9,35 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 
-/// One attempt to connect. etcd waits for the operating system, which takes two minutes; clients have gone by then.
+/// Timeout of one connection attempt. Go etcd relies on the OS timeout of two minutes, which is longer than clients wait.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Beside endpoints with a weight, one in so many connections goes to those without (RFC 2782: "a very small chance").
+/// If some endpoints have weights, one in this many connections goes to an unweighted one (RFC 2782: "a very small chance").
 const UNWEIGHTED_ONE_IN: u32 = 100;
 
-/// All endpoints.
+/// The gateway's endpoints and whether each is active.
 #[derive(Debug)]
 pub struct Remotes {
     all: Vec<Record>,
     state: Mutex<State>,
-    /// Between attempts to reach an endpoint that failed.
+    /// Interval between attempts to reconnect to an inactive endpoint.
     interval: Duration,
 }
 
 #[derive(Debug)]
 struct State {
     inactive: Vec<bool>,
-    /// For turns.
+    /// Round-robin counter for unweighted endpoints.
     picked: usize,
 }
 
 impl Remotes {
-    /// All are active at first.
+    /// Creates the set with all endpoints active.
     pub fn new(all: Vec<Record>, interval: Duration) -> Remotes {
         let state = Mutex::new(State { inactive: vec![false; all.len()], picked: 0 });
         Remotes { all, state, interval }
     }
 
-    /// `host:port` of each.
+    /// Returns the `host:port` of each endpoint.
     pub fn addresses(&self) -> Vec<String> {
         (0..self.all.len()).map(|at| self.address(at)).collect()
     }
@@ -46,7 +46,7 @@ impl Remotes {
         join_host_port(&self.all[at].target, self.all[at].port)
     }
 
-    /// A connection to one that can be reached; `None`: all are inactive now.
+    /// Connects to an active endpoint, deactivating those that fail. Returns `None` if none is left.
     pub async fn connect(&self) -> Option<TcpStream> {
         while let Some(at) = self.pick(random) {
             match self.dial(at).await {
@@ -74,7 +74,7 @@ impl Remotes {
             .text("error", &dial_text(&address, e))
     }
 
-    /// Which one is next: of the best priority that is active, by weight where there are weights, else in turn.
+    /// Picks one of the active endpoints with the best priority: by weight if any has one, otherwise round-robin.
     fn pick(&self, random: impl Fn(u32) -> u32) -> Option<usize> {
         let mut state = self.state.lock();
         let active = || (0..self.all.len()).filter(|at| !state.inactive[*at]);
@@ -94,7 +94,7 @@ impl Remotes {
         })
     }
 
-    /// Tries those that failed again, for ever.
+    /// Periodically tries to reactivate inactive endpoints. Never returns.
     pub async fn monitor(self: Arc<Self>) {
         loop {
             tokio::time::sleep(self.interval).await;
@@ -119,12 +119,12 @@ impl Remotes {
     }
 }
 
-/// Below `end`, which is not zero.
+/// Returns a random number in `0..end`. `end` must not be zero.
 fn random(end: u32) -> u32 {
     let mut bytes = [0; 4];
     match getrandom::fill(&mut bytes) {
         Ok(()) => u32::from_le_bytes(bytes) % end,
-        // Without randomness the first is as good as any.
+        // Fall back to the first endpoint if the random source fails.
         Err(_) => 0,
     }
 }
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn weights_share_the_connections_out() {
         let remotes = remotes(&[(0, 1), (0, 1), (0, 2), (0, 0)]);
-        // Not one of the rare connections for those without a weight.
+        // Avoid the rare random value that selects an unweighted endpoint.
         let with = |n: u32| remotes.pick(|end| if end == UNWEIGHTED_ONE_IN { 1 } else { n });
         assert_eq!((0..4).map(with).collect::<Vec<_>>(), [Some(0), Some(1), Some(2), Some(2)]);
         assert_eq!(remotes.pick(|_| 0), Some(3));

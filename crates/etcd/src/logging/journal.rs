@@ -1,22 +1,23 @@
-//! systemd's journal (`--log-outputs=systemd/journal`), by its own protocol: a datagram of fields for each line, with the
-//! line's level as its priority.
+//! Logging to the systemd journal (`--log-outputs=systemd/journal`) over its native protocol. Each line is one datagram, with the log level as its priority.
 
 use super::Level;
 use std::io;
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 
-/// Where the journal listens.
+/// Path of the journald socket.
 pub const SOCKET: &str = "/run/systemd/journal/socket";
 const IDENTIFIER: &str = "etcd";
 
-/// A way to the journal.
+/// A connection to journald.
 #[derive(Debug)]
 pub struct Journal(UnixDatagram);
 
 impl Journal {
+    /// Connects to the journald socket.
+    ///
     /// # Errors
-    /// There is no journal; in Go's words.
+    /// Returns Go etcd's message if the connection fails.
     pub fn open(socket: &Path) -> Result<Journal, String> {
         let open = || {
             let journal = UnixDatagram::unbound()?;
@@ -29,10 +30,10 @@ impl Journal {
         open().map_err(words)
     }
 
-    /// Sends a line.
+    /// Sends a log line to the journal.
     ///
     /// # Errors
-    /// The journal is gone, or the line too long for a datagram.
+    /// Fails if journald is unreachable or the line does not fit in a datagram.
     pub fn send(&self, level: Level, caller: &str, line: &str) -> io::Result<()> {
         let package = caller.split('/').next().unwrap_or_default();
         let mut message = Vec::with_capacity(line.len() + 128);
@@ -44,7 +45,7 @@ impl Journal {
     }
 }
 
-/// Values of several lines go with their length, little-endian.
+/// Appends a journal field. A multi-line value is prefixed with its little-endian length.
 fn field(message: &mut Vec<u8>, name: &str, value: &str) {
     message.extend_from_slice(name.as_bytes());
     if value.contains('\n') {
@@ -57,7 +58,7 @@ fn field(message: &mut Vec<u8>, name: &str, value: &str) {
     message.push(b'\n');
 }
 
-/// syslog's.
+/// Returns the syslog priority for a log level.
 fn priority(level: Level) -> &'static str {
     match level {
         Level::Debug => "7",

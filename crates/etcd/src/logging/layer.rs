@@ -1,4 +1,4 @@
-//! From `tracing` events to lines.
+//! Converts `tracing` events to log lines.
 
 use super::{LOG, Level, caller};
 use serde_json::{Map, Value};
@@ -7,13 +7,13 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::layer::{Context, Layer};
 
-/// The layer that writes every event of this program as a line.
+/// A `tracing` layer that writes events to the zap-compatible logger.
 #[derive(Debug)]
 pub struct Zap;
 
 impl<S: Subscriber> Layer<S> for Zap {
     fn enabled(&self, metadata: &tracing::Metadata<'_>, _: Context<'_, S>) -> bool {
-        // Libraries' own chatter is not the operator's.
+        // Drop the internal events of networking libraries, which are not useful to operators.
         let ours = !["h2", "hyper", "tonic", "tower", "mio"].iter().any(|p| metadata.target().starts_with(p));
         metadata.is_event() && ours && super::enabled(level(*metadata.level()))
     }
@@ -58,7 +58,7 @@ impl Visit for Line {
             self.message = text;
             return;
         }
-        // `tracing` knows no lists; as zap, they are lists in the line.
+        // `tracing` has no list type, so parse the `Debug` output to log a JSON array as zap does.
         let list = text.starts_with('[').then(|| serde_json::from_str::<Vec<String>>(&text).ok()).flatten();
         self.put(field, list.map_or_else(|| text.into(), Value::from));
     }

@@ -1,6 +1,6 @@
-//! The log, in the shape of zap's: one JSON object a line (or tab separated columns), sampled, to files or a terminal.
+//! zap-compatible logging: one JSON object or tab-separated record per line, with sampling.
 //!
-//! Lines come from `tracing` events anywhere in the program, or as [`Note`]s whose fields are only known at run time.
+//! Records come from `tracing` events, or from `LogRecord` when the fields are known only at run time.
 
 mod journal;
 mod layer;
@@ -22,16 +22,17 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-/// Lines of one level and message written in a second before sampling starts, and every how many-th after it.
+/// Number of records with the same level and message that are logged each second before sampling starts.
 const SAMPLE_FIRST: u64 = 100;
+/// Once sampling has started, one in this many records is logged.
 const SAMPLE_EVERY: u64 = 100;
-/// Different messages remembered for sampling; beyond it they share counters, as in zap.
+/// Number of sampling counters. As in zap, messages that hash to the same slot share a counter.
 const SAMPLE_SLOTS: u64 = 4096;
 
-/// The output that is systemd's journal.
+/// The `--log-outputs` value that selects the systemd journal.
 pub const JOURNAL: &str = "systemd/journal";
 
-/// How bad it is.
+/// Severity of a log record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     Debug,
@@ -44,7 +45,7 @@ pub enum Level {
 }
 
 impl Level {
-    /// zap's name.
+    /// Returns zap's name for the level.
     pub fn name(self) -> &'static str {
         match self {
             Level::Debug => "debug",
@@ -57,7 +58,7 @@ impl Level {
         }
     }
 
-    /// What `--log-level` takes: zap's names in any case, `warning`, and nothing for `info`.
+    /// Parses `--log-level`. Accepts zap's names case-insensitively, `warning`, and an empty string for `info`.
     pub fn parse(text: &str) -> Option<Level> {
         Some(match text.to_lowercase().as_str() {
             "debug" => Level::Debug,
@@ -72,7 +73,7 @@ impl Level {
     }
 }
 
-/// A line whose fields are decided at run time.
+/// A log record whose fields are determined at run time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Note {
     pub level: Level,
@@ -85,20 +86,20 @@ impl Note {
         Note { level, message: message.to_owned(), fields: Map::new() }
     }
 
-    /// Adds a text.
+    /// Adds a string field.
     #[must_use]
     pub fn text(self, key: &str, value: &str) -> Note {
         self.with(key, value)
     }
 
-    /// Adds any value.
+    /// Adds a field of any JSON type.
     #[must_use]
     pub fn with(mut self, key: &str, value: impl Into<Value>) -> Note {
         self.fields.insert(key.to_owned(), value.into());
         self
     }
 
-    /// Writes the line.
+    /// Writes the record to the log. Does nothing if the logger is not initialized.
     #[track_caller]
     pub fn log(self) {
         let at = std::panic::Location::caller();
@@ -108,12 +109,12 @@ impl Note {
     }
 }
 
-/// How long the last line of a process waits for its outputs.
+/// How long a panic or fatal record waits for the output lock.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
 static LOG: OnceLock<Log> = OnceLock::new();
 
-/// Where and how lines are written.
+/// The process-wide logger: its level, format and outputs.
 struct Log {
     level: Level,
     console: bool,
@@ -126,29 +127,29 @@ struct Outputs {
     counts: HashMap<u64, u64>,
 }
 
-/// What the log shall be like.
+/// Logger configuration.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Settings {
-    /// `default`, `stderr`, `stdout`, files; or [`JOURNAL`] alone.
+    /// Output targets: `default`, `stderr`, `stdout` or file paths. [`JOURNAL`] cannot be combined with others.
     pub outputs: Vec<String>,
-    /// Files are moved aside when they are full.
+    /// Rotation settings for the log file, if rotation is enabled.
     pub rotation: Option<Rotation>,
     pub level: Level,
-    /// Columns instead of JSON.
+    /// Whether to write tab-separated columns instead of JSON.
     pub console: bool,
 }
 
 impl Default for Settings {
-    /// The log of a start whose own settings are no good.
+    /// Returns the default settings, which are also the fallback when the configured ones are invalid.
     fn default() -> Settings {
         Settings { outputs: vec!["default".into()], rotation: None, level: Level::Info, console: false }
     }
 }
 
-/// Sets the log up, once for the process. Without outputs, or past an error, nothing is set up.
+/// Initializes the global logger. Only the first successful call has an effect.
 ///
 /// # Errors
-/// Outputs can't be opened; in zap's words.
+/// Returns zap's message if an output cannot be opened.
 pub fn start(settings: &Settings) -> Result<(), String> {
     let sinks = sinks(&settings.outputs, settings.rotation.as_ref())?;
     let outputs = Mutex::new(Outputs { sinks, second: 0, counts: HashMap::new() });
@@ -160,15 +161,14 @@ pub fn start(settings: &Settings) -> Result<(), String> {
     Ok(())
 }
 
-/// Where lines go.
+/// A destination for log lines.
 enum Sink {
     Bytes(Box<dyn Write + Send>),
     Journal(Journal),
 }
 
 impl Sink {
-    /// There is nowhere left to tell that the log can't be written; but what the journal does not take goes to stderr, as
-    /// in etcd.
+    /// Writes a line, ignoring errors because there is nowhere to report them. As in Go etcd, a line that the journal rejects goes to stderr.
     fn write(&mut self, level: Level, caller: &str, line: &str) {
         match self {
             Sink::Bytes(sink) => drop(sink.write_all(line.as_bytes()).and_then(|()| sink.flush())),
@@ -185,7 +185,7 @@ fn sinks(outputs: &[String], rotation: Option<&Rotation>) -> Result<Vec<Sink>, S
     if outputs == [JOURNAL] {
         return Ok(vec![Sink::Journal(Journal::open(journal::SOCKET.as_ref())?)]);
     }
-    // As in etcd, it silences the others too.
+    // As in Go etcd, `/dev/null` disables all other outputs too.
     if outputs.iter().any(|output| output == "/dev/null") {
         return Ok(vec![Sink::Bytes(Box::new(io::sink()))]);
     }
@@ -214,7 +214,7 @@ fn sink(output: &str, rotation: Option<&Rotation>) -> Result<Box<dyn Write + Sen
     Ok(Box::new(file.map_err(failed)?))
 }
 
-/// The file that an output names: a path, or a URL of one as zap takes it.
+/// Returns the file path of an output, which is a path or, as in zap, a `file://` URL.
 fn file_of(output: &str) -> Result<&str, String> {
     match output.split_once("://") {
         Some(("file", rest)) => Ok(rest.strip_prefix("localhost").unwrap_or(rest)),
@@ -223,19 +223,19 @@ fn file_of(output: &str) -> Result<&str, String> {
     }
 }
 
-/// `folder/file.rs:line`, as zap shortens it.
+/// Formats a source location as `directory/file.rs:line`, like zap's short caller.
 fn caller(file: &str, line: u32) -> String {
     let start = file.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);
     format!("{}:{line}", &file[start..])
 }
 
-/// Whether lines of `level` are written at all.
+/// Returns whether records at `level` are logged.
 pub fn enabled(level: Level) -> bool {
     LOG.get().is_some_and(|log| level >= log.level)
 }
 
 impl Log {
-    /// Whoever panicked may hold them, in this very thread: the process must end all the same.
+    /// Locks the outputs. Panic and fatal records use a timeout, because the panicking thread may already hold the lock and the process must still exit.
     fn outputs(&self, level: Level) -> Option<MutexGuard<'_, Outputs>> {
         if level >= Level::Panic { self.outputs.try_lock_for(LAST_WORDS) } else { Some(self.outputs.lock()) }
     }

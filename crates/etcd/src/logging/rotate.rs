@@ -1,6 +1,4 @@
-//! A log file that is moved aside when it is full (`--enable-log-rotation`), as lumberjack does it, with its settings and
-//! its names: `etcd.log` becomes `etcd-2006-01-02T15-04-05.000.log`. Old ones are compressed and removed by a thread of
-//! their own: no line waits for that.
+//! Size-based log rotation (`--enable-log-rotation`), with the settings and file names of Go's lumberjack: `etcd.log` becomes `etcd-2006-01-02T15-04-05.000.log`. A background thread compresses and deletes old files, so logging never waits for that.
 
 use crate::config::json_kind;
 use flate2::Compression;
@@ -17,31 +15,31 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 const MEGABYTE: u64 = 1 << 20;
-/// Without `maxsize`.
+/// Maximum log file size in MiB when `maxsize` is unset.
 const DEFAULT_MEGABYTES: u64 = 100;
 const TIME: &str = "%Y-%m-%dT%H-%M-%S%.3f";
 const COMPRESSED: &str = ".gz";
 
-/// `--log-rotation-config-json`.
+/// Log rotation settings, parsed from `--log-rotation-config-json`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rotation {
-    /// Bytes a file may have.
+    /// Maximum size of a log file in bytes.
     pub max_bytes: u64,
-    /// Days that old files are kept; 0: for ever.
+    /// Number of days to retain rotated files. 0 means no limit.
     pub max_days: u64,
-    /// Old files that are kept; 0: all.
+    /// Maximum number of rotated files to retain. 0 means no limit.
     pub max_backups: usize,
-    /// Times in names are local ones, else UTC.
+    /// Whether timestamps in file names use local time instead of UTC.
     pub local_time: bool,
-    /// Old files are compressed.
+    /// Whether rotated files are compressed with gzip.
     pub compress: bool,
 }
 
 impl Rotation {
-    /// Reads the flag: keys in any case, unknown ones ignored.
+    /// Parses the JSON settings. Keys are case-insensitive, and unknown keys are ignored.
     ///
     /// # Errors
-    /// etcd's text, but for what is wrong with the JSON.
+    /// Fails on malformed JSON or a value of the wrong type. The message matches Go etcd's, except for the details of syntax errors.
     pub fn parse(text: &str) -> Result<Rotation, String> {
         let json: Value =
             serde_json::from_str(text).map_err(|e| format!("improperly formatted log rotation config: {e}"))?;
@@ -78,7 +76,7 @@ fn mismatch(key: &str, found: &str, wanted: &str) -> String {
     )
 }
 
-/// Less than nothing counts as not given.
+/// Reads an integer setting. Returns 0 if it is missing or negative.
 fn number(settings: &Map<String, Value>, key: &str) -> Result<u64, String> {
     let Some(value) = value(settings, key) else { return Ok(0) };
     let found = || match value {
@@ -95,7 +93,7 @@ fn flag(settings: &Map<String, Value>, key: &str) -> Result<bool, String> {
     named.ok_or_else(|| mismatch(key, &json_kind(value), "bool"))
 }
 
-/// The file that is written to, and what becomes of it.
+/// A log file that is rotated when it reaches its size limit.
 #[derive(Debug)]
 pub struct Rotating {
     path: PathBuf,
@@ -106,10 +104,10 @@ pub struct Rotating {
 }
 
 impl Rotating {
-    /// Opens the file, or makes it.
+    /// Opens or creates the log file and starts the cleanup thread.
     ///
     /// # Errors
-    /// The file, or the thread that tidies up, can't be had.
+    /// Fails if the file cannot be opened or the thread cannot be spawned.
     pub fn open(path: &Path, rotation: Rotation) -> io::Result<Rotating> {
         let file = opened(path, 0o600)?;
         let bytes = file.metadata()?.len();
@@ -117,13 +115,13 @@ impl Rotating {
         let keeper = Keeper { path: path.to_owned(), rotation: rotation.clone() };
         std::thread::Builder::new().name("log-rotation".into()).spawn(move || keeper.run(&wanted))?;
         let rotating = Rotating { path: path.to_owned(), rotation, file, bytes, tidy };
-        // What an earlier process left.
+        // Clean up rotated files left by an earlier process.
         rotating.tidy_up();
         Ok(rotating)
     }
 
     fn tidy_up(&self) {
-        // Its thread ends with us.
+        // The cleanup thread runs until this sender is dropped.
         let _ = self.tidy.send(());
     }
 
@@ -138,7 +136,7 @@ impl Rotating {
 }
 
 impl Write for Rotating {
-    /// A line goes into one file. If the file can't be moved aside it grows: better than losing what it would say.
+    /// Writes a line, rotating first if it would exceed the size limit, so that no line is split across files. If rotation fails, the line is not written.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.bytes > 0 && self.bytes + line.len() as u64 > self.rotation.max_bytes {
             self.rotate()?;
@@ -157,14 +155,14 @@ fn opened(path: &Path, mode: u32) -> io::Result<File> {
     OpenOptions::new().create(true).append(true).mode(mode).open(path)
 }
 
-/// What stands before and behind the time in an old file's name.
+/// Returns the parts of a rotated file's name before and after the timestamp.
 fn affixes(path: &Path) -> (String, String) {
     let stem = path.file_stem().unwrap_or_default().to_string_lossy();
     let extension = path.extension().map(|e| format!(".{}", e.to_string_lossy())).unwrap_or_default();
     (format!("{stem}-"), extension)
 }
 
-/// The name that a full file gets. Two within a millisecond must not take one another's.
+/// Returns an unused name for a rotated file. The timestamp is advanced if two rotations happen within a millisecond.
 fn free_name(path: &Path, rotation: &Rotation, now: &Zoned) -> PathBuf {
     let (prefix, suffix) = affixes(path);
     let zone = if rotation.local_time { now.time_zone().clone() } else { TimeZone::UTC };
@@ -177,10 +175,10 @@ fn free_name(path: &Path, rotation: &Rotation, now: &Zoned) -> PathBuf {
         let compressed = PathBuf::from(format!("{}{COMPRESSED}", name.display()));
         name.exists() || compressed.exists()
     };
-    (0..).map(named).find(|name| !taken(name)).expect("there are more names than files")
+    (0..).map(named).find(|name| !taken(name)).expect("an unused backup name always exists")
 }
 
-/// An old file.
+/// A rotated log file.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Backup {
     at: civil::DateTime,
@@ -188,7 +186,7 @@ struct Backup {
     compressed: bool,
 }
 
-/// Keeps as many old files as it should.
+/// Deletes and compresses rotated log files according to the retention settings.
 struct Keeper {
     path: PathBuf,
     rotation: Rotation,
@@ -197,12 +195,11 @@ struct Keeper {
 impl Keeper {
     fn run(&self, wanted: &Receiver<()>) {
         while wanted.recv().is_ok() {
-            // One round does for all who asked meanwhile.
+            // One cleanup pass covers all queued requests.
             while wanted.try_recv().is_ok() {}
             if let Err(e) = self.keep(Timestamp::now()) {
-                // The log's own trouble must not go to the log: that might make more of it.
-                // A closed stderr must not stop the member.
-                drop(writeln!(io::stderr(), "etcd: old log files of {}: {}", self.path.display(), os_text(&e)));
+                // Report to stderr, because logging this error could trigger another rotation. Ignore write errors, because a closed stderr must not stop the member.
+                drop(writeln!(io::stderr(), "etcd: failed to clean up rotated log files of {}: {}", self.path.display(), os_text(&e)));
             }
         }
     }
@@ -223,7 +220,7 @@ impl Keeper {
                 backups.push(Backup { at, path: entry.path(), compressed });
             }
         }
-        // The newest first.
+        // Sort newest first.
         backups.sort_by(|a, b| b.cmp(a));
         Ok(backups)
     }
@@ -257,7 +254,7 @@ impl Keeper {
     }
 }
 
-/// A crash leaves the file, and maybe half of its compressed copy, which is written anew.
+/// Compresses a file and then deletes the original. After a crash the original remains, and the next pass overwrites the partial copy.
 fn compress(path: &Path) -> io::Result<()> {
     let to = PathBuf::from(format!("{}{COMPRESSED}", path.display()));
     let mut from = File::open(path)?;

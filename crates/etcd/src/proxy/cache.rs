@@ -1,11 +1,9 @@
-//! Answers of reads that may be given again to who asks the same with `serializable` (etcd `proxy/grpcproxy/cache`).
+//! A cache of range responses for serializable reads (etcd `proxy/grpcproxy/cache`).
 //!
-//! What is written through this proxy is never answered in its older state; what is written past it may be, as in etcd: a
-//! serializable read promises no more. Unlike etcd's,
-//! * what users with tokens read is not kept (etcd's answers it to everybody, whoever asks and whatever he may read),
-//! * an answer that was on its way while its keys were written, or of a member that lacks what was written, is not kept (etcd's
-//!   keeps it, for ever),
-//! * bytes are bounded, not entries alone.
+//! The cache never returns data older than a write made through this proxy. It may miss writes that bypass the proxy, which serializable reads permit. It differs from Go etcd's cache in three ways:
+//! * Authenticated reads are not cached. Go etcd serves them to any caller, regardless of permissions.
+//! * A response is not cached if it raced with a write to its keys or came from a member that has not applied an earlier write. Go etcd caches it indefinitely.
+//! * The total size is bounded, as well as the number of entries.
 
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -14,14 +12,14 @@ use prost::Message as _;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-/// Answers that are kept at most (etcd `cache.DefaultMaxEntries`).
+/// Maximum number of cached responses (etcd `cache.DefaultMaxEntries`).
 const ENTRIES_MAX: usize = 2048;
-/// … and the bytes of all of them. What does not fit pushes out what was used longest ago.
+/// Maximum total size of the cache in bytes. Least recently used entries are evicted first.
 const BYTES_MAX: usize = 64 << 20;
-/// Writes that are remembered for reads that are on their way; a read that takes longer is not kept.
+/// Maximum number of writes tracked for in-flight reads. A read that spans more writes is not cached.
 const WRITES_MAX: usize = 4096;
 
-/// The cache.
+/// An LRU cache of range responses.
 #[derive(Debug)]
 pub struct Cache {
     state: Mutex<State>,
@@ -30,19 +28,20 @@ pub struct Cache {
 #[derive(Debug, Default)]
 struct State {
     entries: HashMap<Key, Entry>,
-    /// By last use: who is first goes first.
+    /// Cache keys ordered by last use. The first one is evicted next.
     uses: BTreeMap<u64, Key>,
     clock: u64,
     bytes: usize,
     compacted: i64,
-    /// The newest revision that a write through this proxy made.
+    /// Highest revision written through this proxy.
     written: i64,
-    /// Ranges that were written while reads are on their way: the number of writes so far, and the last of them.
+    /// Number of invalidations so far, used as a sequence number to order writes and in-flight reads.
     writes: u64,
-    /// When reads that are on their way began.
+    /// Number of in-flight reads, keyed by the value of `writes` when they started.
     reading: BTreeMap<u64, usize>,
+    /// Sequence number and key range of each write made during an in-flight read.
     recent: VecDeque<(u64, Bytes, Bytes)>,
-    /// The last write that is remembered no longer although a read may want to know.
+    /// Sequence number of the last write that was dropped from `recent_writes` because it was full.
     forgotten: u64,
 }
 
@@ -51,14 +50,14 @@ type Key = Arc<Vec<u8>>;
 #[derive(Debug)]
 struct Entry {
     range: (Bytes, Bytes),
-    /// A read at a revision of its own does not age.
+    /// Whether the read specified a revision, in which case writes do not invalidate it.
     fixed: bool,
     response: pb::RangeResponse,
     bytes: usize,
     used: u64,
 }
 
-/// A read that is on its way; its answer may be kept if nothing in its range is written meanwhile.
+/// An in-flight read. Its response may be cached if no key in its range is written in the meantime.
 #[derive(Debug)]
 pub struct Reading<'a> {
     cache: &'a Cache,
@@ -76,10 +75,10 @@ fn key(request: &pb::RangeRequest) -> Key {
 }
 
 impl Cache {
-    /// An answer that was given before.
+    /// Returns the cached response for `request`, if any.
     ///
     /// # Errors
-    /// The revision asked for is compacted.
+    /// Fails if the requested revision has been compacted.
     pub fn find(&self, request: &pb::RangeRequest) -> Result<Option<pb::RangeResponse>, api::Error> {
         let mut state = self.state.lock();
         if request.revision > 0 && request.revision < state.compacted {
@@ -88,7 +87,7 @@ impl Cache {
         Ok(state.touch(&key(request)))
     }
 
-    /// A read is sent.
+    /// Registers a read that is about to be sent to the cluster.
     pub fn reading(&self) -> Reading<'_> {
         let mut state = self.state.lock();
         let since = state.writes;
@@ -96,7 +95,7 @@ impl Cache {
         Reading { cache: self, since }
     }
 
-    /// Something in a range is written, or may be: called before it is sent and after it was answered.
+    /// Invalidates cached responses that overlap a range. Called both before a write is sent and after it completes.
     pub fn invalidate(&self, key: &Bytes, end: &Bytes) {
         let mut state = self.state.lock();
         let stale = |entry: &Entry| !entry.fixed && overlap(&entry.range, (key, end));
@@ -113,26 +112,26 @@ impl Cache {
         }
     }
 
-    /// A write was answered: who reads at a member that lacks it may be told the past, once.
+    /// Records the revision of a completed write. Later responses from members behind this revision are returned but not cached.
     pub fn written(&self, revision: i64) {
         let mut state = self.state.lock();
         state.written = state.written.max(revision);
     }
 
-    /// History up to a revision is gone.
+    /// Records that the cluster was compacted at `revision`.
     pub fn compact(&self, revision: i64) {
         let mut state = self.state.lock();
         state.compacted = state.compacted.max(revision);
     }
 
-    /// How many answers are kept.
+    /// Returns the number of cached responses.
     pub fn len(&self) -> usize {
         self.state.lock().entries.len()
     }
 }
 
 impl Reading<'_> {
-    /// Keeps the answer, unless it may have been overtaken.
+    /// Caches the response, unless a write may have made it stale.
     pub fn keep(&self, request: &pb::RangeRequest, response: &pb::RangeResponse) {
         let mut state = self.cache.state.lock();
         let range = (request.key.clone(), request.range_end.clone());
@@ -158,7 +157,7 @@ impl Drop for Reading<'_> {
                 state.reading.remove(&self.since);
             }
         }
-        // What was written before the oldest of them began concerns none.
+        // Writes that precede the oldest in-flight read no longer need to be tracked.
         match state.reading.first_key_value().map(|(since, _)| *since) {
             Some(oldest) => state.recent.retain(|(at, ..)| *at > oldest),
             None => state.recent.clear(),
@@ -202,12 +201,12 @@ impl State {
     }
 }
 
-/// Whether two ranges, as requests have them, have a key in common.
+/// Returns whether two `(key, range_end)` ranges overlap.
 fn overlap(a: &(Bytes, Bytes), b: (&Bytes, &Bytes)) -> bool {
     begins_before_end(&a.0, b.0, b.1) && begins_before_end(b.0, &a.0, &a.1)
 }
 
-/// Whether a range that begins at `begin` begins before the other one ends.
+/// Returns whether `begin` lies before the end of the range given by `key` and `end`.
 fn begins_before_end(begin: &Bytes, key: &Bytes, end: &Bytes) -> bool {
     match &end[..] {
         [] => begin <= key,

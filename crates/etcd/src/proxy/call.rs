@@ -1,4 +1,4 @@
-//! What a proxy has to know of a call: who asks, for how long, and how messages are read and written.
+//! Per-RPC helpers for the gRPC proxy: request metadata, deadlines and message encoding.
 
 use api::wire::Message;
 use client::Client;
@@ -13,23 +13,23 @@ use tonic::codec::CompressionEncoding;
 use tonic::server::Grpc;
 use tonic::{Status, Streaming};
 
-/// Bytes of a request (grpc-go's default, which etcd's proxy leaves as it is).
+/// Maximum request size in bytes. This is grpc-go's default, which Go etcd's proxy does not change.
 const REQUEST_MAX: usize = 4 << 20;
 
-/// Who asks, and how.
+/// The metadata of a client RPC that is forwarded to the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Asked {
     pub token: Option<String>,
     pub leader_required: bool,
-    /// The client's deadline, from arrival.
+    /// The client's timeout, measured from the arrival of the request.
     pub limit: Option<Duration>,
 }
 
 impl Asked {
-    /// Reads the headers of a call.
+    /// Extracts the context from the request headers.
     ///
     /// # Errors
-    /// A deadline that is none.
+    /// Fails if `grpc-timeout` is malformed or zero.
     pub fn of(headers: &HeaderMap) -> Result<Asked, Status> {
         let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
         let limit = rpc::deadline(headers.get("grpc-timeout"))
@@ -44,7 +44,7 @@ impl Asked {
         })
     }
 
-    /// The client that asks the cluster in this caller's name.
+    /// Returns a client that uses the caller's token, leader requirement and timeout.
     pub fn speaker(&self, client: &Client) -> Client {
         let client = client.with_token(self.token.clone());
         let client = if self.leader_required { client.with_leader_required() } else { client };
@@ -55,7 +55,7 @@ impl Asked {
     }
 }
 
-/// A reader and writer of one method's messages.
+/// Returns a gRPC handler that decodes and encodes the messages of one method.
 fn grpc<Q, R>(headers: &HeaderMap) -> Grpc<Codec<R, Q>>
 where
     Q: Message,
@@ -63,7 +63,7 @@ where
 {
     let grpc =
         Grpc::new(Codec::default()).accept_compressed(CompressionEncoding::Gzip).max_decoding_message_size(REQUEST_MAX);
-    // As grpc-go: what is asked in gzip is answered in gzip.
+    // Like grpc-go, compress the response with gzip if the request was compressed.
     match headers.get("grpc-encoding").is_some_and(|value| value.as_bytes() == b"gzip") {
         true => grpc.send_compressed(CompressionEncoding::Gzip),
         false => grpc,
@@ -72,7 +72,7 @@ where
 
 type Answer<T> = Pin<Box<dyn Future<Output = Result<tonic::Response<T>, Status>> + Send>>;
 
-/// One answer to one request.
+/// Adapts a closure to tonic's `UnaryService`.
 struct Unary<F>(Option<F>);
 
 impl<Q, R, F, A> tonic::server::UnaryService<Q> for Unary<F>
@@ -89,13 +89,13 @@ where
         Box::pin(async move {
             match answer {
                 Some(answer) => answer.await.map(tonic::Response::new),
-                None => Err(Status::internal("a call is answered once")),
+                None => Err(Status::internal("RPC handler was called twice")),
             }
         })
     }
 }
 
-/// Answers a call with one message.
+/// Serves a unary RPC with `handler`.
 pub async fn unary<Q, R, F, A>(request: Request<Body>, answer: F) -> Response<Body>
 where
     Q: Message,
@@ -104,12 +104,12 @@ where
     A: Future<Output = Result<R, Status>> + Send + 'static,
 {
     let request = Metered::wrap(request, REQUEST_MAX, true);
-    // tonic drops the body once it has decoded the request, but the request counts until the response is ready.
+    // tonic drops the body after decoding, but the request must count against the memory budget until the response is ready.
     let _counted = request.body().clone();
     grpc::<Q, R>(request.headers()).unary(Unary(Some(answer)), request).await
 }
 
-/// A stream of answers to a stream of requests, or to one.
+/// Adapts a closure to tonic's `StreamingService`.
 struct Streams<F>(Option<F>);
 
 impl<Q, R, F, S> tonic::server::StreamingService<Q> for Streams<F>
@@ -124,12 +124,12 @@ where
 
     fn call(&mut self, request: tonic::Request<Streaming<Q>>) -> Answer<S> {
         let answers = self.0.take().map(|answer| answer(request.into_inner()));
-        let answers = answers.ok_or_else(|| Status::internal("a call is answered once")).map(tonic::Response::new);
+        let answers = answers.ok_or_else(|| Status::internal("RPC handler was called twice")).map(tonic::Response::new);
         Box::pin(std::future::ready(answers))
     }
 }
 
-/// Answers a call with a stream.
+/// Serves a server-streaming or bidirectional RPC with `handler`.
 pub async fn streaming<Q, R, F, S>(request: Request<Body>, answer: F) -> Response<Body>
 where
     Q: Message,

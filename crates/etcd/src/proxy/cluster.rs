@@ -1,8 +1,6 @@
-//! The members as clients of a proxy shall see them: the proxies that serve the cluster, by which clients that look for more
-//! endpoints find proxies again (etcd `proxy/grpcproxy/{cluster,register}.go`).
+//! The member list that the proxy serves. It lists proxies instead of members, so that clients that sync their endpoints keep using proxies (etcd `proxy/grpcproxy/{cluster,register}.go`).
 //!
-//! Proxies with the same `--resolver-prefix` find each other by endpoints that live as long as they do (`client::naming`), each with
-//! a lease of `--resolver-ttl` and its host as metadata, which is JSON within JSON:
+//! Proxies with the same `--resolver-prefix` discover each other through `client::naming`. Each registers an endpoint under a lease of `--resolver-ttl` seconds, with its host name as JSON-encoded metadata:
 //! ```text
 //! PREFIX/ADDRESS  =  {"Op":0,"Addr":"ADDRESS","Metadata":"{\"name\":\"HOST\"}"}
 //! ```
@@ -18,28 +16,28 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Between attempts to register, and to watch the others (etcd `registerRetryRate`, `resolveRetryRate`).
+/// Delay before retrying registration or the endpoint watch (etcd `registerRetryRate`, `resolveRetryRate`).
 const RETRY: Duration = Duration::from_secs(1);
-/// Proxies that are shown at most: a prefix that is no proxies' may have anything below it.
+/// Maximum number of proxies tracked, because a misconfigured prefix could match any number of keys.
 const PROXIES_MAX: usize = 1024;
 
-/// How clients see the cluster.
+/// The cluster membership as presented to the proxy's clients.
 #[derive(Debug)]
 pub struct View {
-    /// `--advertise-client-url`; empty: members are shown as they are.
+    /// This proxy's `--advertise-client-url`. If empty, clients see the real members.
     pub address: String,
-    /// The proxies that have registered, by their names.
+    /// Registered proxies, keyed by endpoint name.
     registered: Mutex<BTreeMap<Bytes, pb::Member>>,
 }
 
-/// What a proxy is found by.
+/// Settings for registering this proxy under `--resolver-prefix`.
 #[derive(Clone, Debug)]
 pub struct Registration {
     pub client: Client,
     pub namespace: Option<Namespace>,
     pub prefix: String,
     pub address: String,
-    /// Seconds.
+    /// TTL of the registration lease, in seconds.
     pub ttl: i64,
 }
 
@@ -53,7 +51,7 @@ impl View {
         Arc::new(View { address, registered: Mutex::default() })
     }
 
-    /// The proxies, in place of the members; `None`: show the members.
+    /// Returns the proxies to list as members, or `None` if the real members should be listed.
     pub fn members(&self) -> Option<Vec<pb::Member>> {
         if self.address.is_empty() {
             return None;
@@ -66,7 +64,7 @@ impl View {
         Some(vec![own])
     }
 
-    /// Follows who registers, for ever.
+    /// Watches proxy registrations and keeps the view up to date.
     pub async fn follow(self: Arc<Self>, registration: Registration) {
         let warn = |error: &Error| {
             let note = Note::new(Level::Warn, "failed to establish endpoint watch");
@@ -101,20 +99,20 @@ impl View {
     }
 }
 
-/// The proxy that an endpoint is; `None`: it is another kind of endpoint.
+/// Converts an endpoint to a member entry. Returns `None` if it lacks proxy metadata.
 fn proxy(endpoint: Endpoint) -> Option<pb::Member> {
     let about: Value = serde_json::from_str(endpoint.metadata.as_str()?).ok()?;
     let name = about.get("name").and_then(Value::as_str).unwrap_or_default();
     Some(pb::Member { name: name.to_owned(), client_ur_ls: vec![endpoint.addr], ..Default::default() })
 }
 
-/// The address that a key's value has: what bytes from outside are read with.
+/// Parses the address from a proxy's registration value. Exported for fuzzing.
 pub fn proxy_address(value: &[u8]) -> Option<String> {
     proxy(Endpoint::parse(value)?)?.client_ur_ls.pop()
 }
 
 impl Registration {
-    /// The proxies with this prefix.
+    /// Returns the endpoint manager for the resolver prefix.
     fn naming(&self) -> Result<Naming, Error> {
         let target = match &self.namespace {
             Some(namespace) => namespace.interval(self.prefix.as_bytes(), b"").0,
@@ -128,7 +126,7 @@ impl Registration {
         Endpoint { addr: self.address.clone(), metadata: Value::String(about) }
     }
 
-    /// Is found, for ever.
+    /// Keeps this proxy registered, registering again whenever its session expires.
     pub async fn keep(self) {
         loop {
             match self.register().await {
@@ -151,7 +149,7 @@ impl Registration {
         match self.naming()?.add(&self.address, &self.endpoint(), session.lease()).await {
             Ok(()) => Ok(session),
             Err(e) => {
-                // It ends by itself, too.
+                // Ignore errors, because the lease expires on its own.
                 drop(session.close().await);
                 Err(e)
             }
@@ -183,7 +181,7 @@ mod tests {
         add("00000".into(), "b:1");
         assert_eq!(view.members().unwrap()[0].client_ur_ls, ["b:1"]);
         view.note(Update::Delete { name: "00000".into() });
-        // No proxy's any more.
+        // Overwriting a registration with a non-proxy endpoint removes it from the view.
         view.note(Update::Add { name: "00001".into(), endpoint: Endpoint::new("a:1") });
         assert_eq!(view.members().unwrap().len(), PROXIES_MAX - 2);
     }

@@ -1,6 +1,4 @@
-//! Who answers a request: what the proxy has to look into is read and answered here, all else goes to the cluster and back
-//! as it is, message by message: RangeStream, snapshots, users and roles, locks and elections, health, and whatever a later
-//! etcd may have.
+//! Request routing for the gRPC proxy. RPCs that the proxy must inspect are decoded and handled here. All others are forwarded unchanged, including RangeStream, Snapshot, auth, locks, elections, health checks and unknown methods.
 
 use super::call::{Asked, streaming, unary};
 use super::cluster::View;
@@ -22,7 +20,7 @@ use tokio_stream::StreamExt as _;
 use tonic::Status;
 use tonic::body::Body;
 
-/// All that a proxy serves.
+/// The services of the gRPC proxy.
 #[derive(Debug)]
 pub struct Services {
     pub client: Client,
@@ -31,11 +29,11 @@ pub struct Services {
     pub renewals: Arc<Renewals>,
     pub view: Arc<View>,
     pub web: Web,
-    /// `--experimental-enable-grpc-logging`.
+    /// Whether to log every RPC (`--experimental-enable-grpc-logging`).
     pub logs_calls: bool,
 }
 
-/// The clients' door.
+/// The request handler of the client listener.
 #[derive(Clone, Debug)]
 pub struct Door(pub Arc<Services>);
 
@@ -52,7 +50,7 @@ impl rpc::Relay for Door {
             }
             let path = request.uri().path().to_owned();
             let line = services.logs_calls.then(|| Line::begin(&path));
-            // From its beginning: one that its client gives up counts as canceled.
+            // Start recording metrics now, so that an RPC abandoned by the client is counted as canceled.
             let passing = Passing::begin(&path);
             let request = heard(passing.as_ref(), request);
             counted(passing, line, services.call(&path, request).await)
@@ -60,7 +58,7 @@ impl rpc::Relay for Door {
     }
 }
 
-/// `--metrics-addr`: HTTP alone.
+/// The HTTP-only request handler of the `--metrics-addr` listener.
 #[derive(Clone, Debug)]
 pub struct MetricsDoor(pub Arc<Services>);
 
@@ -73,11 +71,10 @@ impl rpc::Relay for MetricsDoor {
     }
 }
 
-/// How long a majority is waited for where any member's list would do.
+/// Timeout of a linearizable MemberList before falling back to a serializable one.
 const MAJORITY_WAIT: Duration = Duration::from_secs(1);
 
-/// Calls go to any member: who has just removed one shall not see it in another's older list. Without a majority that older one
-/// is all there is.
+/// Lists members, trying a linearizable read first. Requests may reach any member, so a client could otherwise still see a member that it just removed. Without a quorum, a serializable request gets the possibly stale list.
 async fn members(client: &Client, request: pb::MemberListRequest) -> Result<pb::MemberListResponse, client::Error> {
     if !request.linearizable {
         let newest = pb::MemberListRequest { linearizable: true };
@@ -88,7 +85,7 @@ async fn members(client: &Client, request: pb::MemberListRequest) -> Result<pb::
     client.member_list(request).await
 }
 
-/// Only the leader hands leadership over, and clients of a proxy do not know which member they reach.
+/// Forwards MoveLeader, retrying on the leader. Only the leader accepts it, and proxy clients cannot choose a member.
 async fn move_leader(client: &Client, request: pb::MoveLeaderRequest) -> Result<pb::MoveLeaderResponse, client::Error> {
     let refused = match client.move_leader(request).await {
         Err(e) if e.is(&api::Error::NotLeader) => e,
@@ -104,7 +101,7 @@ async fn move_leader(client: &Client, request: pb::MoveLeaderRequest) -> Result<
 
 impl Services {
     async fn page(&self, request: Request<Incoming>) -> Response<Body> {
-        // Levels are looked up when somebody asks.
+        // Update the gauge on demand, before metrics are scraped.
         let shared = self.watches.coalesced();
         rpc::metrics::PROXY_WATCHERS.set(i64::try_from(shared).unwrap_or(i64::MAX));
         self.web.answer(request).await
@@ -167,14 +164,14 @@ impl Services {
         streaming(request, move |requests| renewals.serve(&terms, requests)).await
     }
 
-    /// A list in pieces, whose keys are those of the namespace.
+    /// Serves RangeStream, adding the namespace prefix to the request and stripping it from each chunk.
     async fn range_stream(&self, asked: Asked, request: Request<Body>) -> Response<Body> {
         let (client, namespace) = (asked.speaker(&self.client), self.kv.namespace.clone());
         let pieces = move |mut requests: tonic::Streaming<pb::RangeRequest>| {
             let (out, pieces) = tokio::sync::mpsc::channel(1);
             tokio::spawn(async move {
                 let outcome = async {
-                    let missing = || Status::internal("a list is asked for by one message");
+                    let missing = || Status::internal("RangeStream requires a request message");
                     let mut request = requests.next().await.unwrap_or_else(|| Err(missing()))?;
                     if let Some(namespace) = &namespace {
                         namespace.range(&mut request)?;
@@ -192,7 +189,7 @@ impl Services {
                 };
                 tokio::select! {
                     outcome = outcome => if let Err(status) = outcome {
-                        // Who has gone does not want to know.
+                        // The client may have disconnected.
                         drop(out.send(Err(status)).await);
                     },
                     () = out.closed() => {}
@@ -215,13 +212,13 @@ impl Services {
         Ok(response)
     }
 
-    /// Passes a call on as it is.
+    /// Forwards an RPC to the cluster without decoding it.
     async fn pass(&self, asked: Asked, request: Request<Body>) -> Response<Body> {
         let (mut head, body) = request.into_parts();
-        // The connection to the member has its own.
+        // The upstream connection sets its own host.
         head.headers.remove(HOST);
         let request = Request::from_parts(head, body);
-        // The client's headers speak for themselves; its deadline bounds the wait for a connection.
+        // The forwarded headers already carry the caller's metadata. The timeout only bounds the wait for a connection.
         let client = match asked.limit {
             Some(limit) => self.client.with_timeout(limit),
             None => self.client.clone(),

@@ -1,4 +1,4 @@
-//! The flags of `etcd grpc-proxy start`, and what they come to.
+//! The flags of `etcd grpc-proxy start` and their conversion to settings.
 
 use crate::config::tls_version;
 use client::Config;
@@ -140,10 +140,10 @@ pub const FLAGS: &[Flag] = &[
     ),
 ];
 
-/// Refuses flags that don't go together, with etcd's texts (`checkArgs`).
+/// Validates the proxy's flags (etcd `checkArgs`).
 ///
 /// # Errors
-/// The first that does not.
+/// Prints Go etcd's message for the first invalid flag and returns exit code 1.
 pub fn check(given: &Parsed) -> Result<(), Exit> {
     let refused = |text: String| {
         cobra::tell(text);
@@ -181,12 +181,12 @@ pub fn check(given: &Parsed) -> Result<(), Exit> {
     Ok(())
 }
 
-/// A flag's duration; what is negative is none.
+/// Returns the value of a duration flag, treating negative values as zero.
 pub fn duration(given: &Parsed, name: &str) -> Duration {
     Duration::from_nanos(u64::try_from(given.nanoseconds(name)).unwrap_or(0))
 }
 
-/// What clients are let in by, before it is known whether a certificate has to be made.
+/// Returns the TLS settings of the client listener, before `--auto-tls` is applied.
 pub fn listener_tls(given: &Parsed) -> tls::Settings {
     let text = |name: &str| given.text(name).to_owned();
     tls::Settings {
@@ -201,7 +201,7 @@ pub fn listener_tls(given: &Parsed) -> tls::Settings {
     }
 }
 
-/// Pings and sizes of the connections to the members.
+/// Returns the keepalive and message size settings for connections to members.
 pub fn cluster_connections(given: &Parsed) -> Config {
     let defaults = Config::default();
     let positive = |name: &str| usize::try_from(given.int(name)).ok().filter(|bytes| *bytes > 0);
@@ -215,7 +215,7 @@ pub fn cluster_connections(given: &Parsed) -> Config {
     }
 }
 
-/// What the members are dialled with; `None`: nothing is said about it.
+/// Returns the TLS settings for connections to members, or `None` if no such flag is set.
 pub fn cluster_tls(given: &Parsed) -> Option<tls::Settings> {
     let [cert, key, trusted_ca] = ["cert", "key", "cacert"].map(|name| given.text(name).to_owned());
     let skip_verify = given.is_true("insecure-skip-tls-verify");
@@ -227,7 +227,7 @@ pub fn cluster_tls(given: &Parsed) -> Option<tls::Settings> {
 mod tests {
     use super::*;
 
-    /// Pings go out every ten seconds at most: longer than a test should wait to see one.
+    /// Checks only the configuration, because the minimum ping interval of ten seconds is too long to wait for in a test.
     #[test]
     fn connections_to_the_members_are_as_the_flags_say() {
         let config = |words: &[&str]| {

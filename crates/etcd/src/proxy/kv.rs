@@ -1,4 +1,4 @@
-//! Keys through the proxy: the namespace, the order of reads, answers that are kept, and keys that are leased.
+//! The proxy's KV service: namespacing, read ordering, response caching and key leasing.
 
 use super::cache::Cache;
 use super::call::Asked;
@@ -11,25 +11,24 @@ use rpc::metrics;
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-/// So long the cluster is believed to ask nobody who he is, once it has answered somebody who did not say. What is in memory
-/// here was read by nobody in particular: when users are asked for, it is not to be given any more.
+/// How long to assume that auth is disabled after an unauthenticated request succeeds. Cached data was read without credentials, so it must not be served once auth is enabled.
 const OPEN_FOR: Duration = Duration::from_secs(1);
-/// So long a reader of a leased key waits for the cluster to say so.
+/// How long a read of a leased key waits for the cluster to confirm that auth is disabled.
 const LEASED_WAIT: Duration = Duration::from_millis(200);
 
-/// The service KV.
+/// The proxy's implementation of the KV service.
 #[derive(Debug)]
 pub struct Kv {
     client: Client,
     pub namespace: Option<Namespace>,
-    /// `--experimental-serializable-ordering`.
+    /// Enforces monotonic read revisions, if `--experimental-serializable-ordering` is set.
     ordered: Option<Ordered>,
-    /// `--experimental-leasing-prefix`.
+    /// Serves linearizable reads of leased keys locally, if `--experimental-leasing-prefix` is set.
     leasing: Option<Leasing>,
     cache: Cache,
-    /// When a request was sent that the cluster answered without asking who it is from.
+    /// When the last successful unauthenticated probe was sent.
     open: Mutex<Option<Instant>>,
-    /// When the cluster last left that question without an answer.
+    /// When an auth probe last timed out or found the cluster unavailable.
     silent: Mutex<Option<Instant>>,
 }
 
@@ -46,13 +45,12 @@ impl Kv {
         }
     }
 
-    /// Whether answers may be kept for others: of somebody who shows no token, and where nothing may be older than what was
-    /// read before.
+    /// Returns whether the cache may be used: the request has no auth token and read ordering is disabled.
     fn is_kept(&self, asked: &Asked) -> bool {
         asked.token.is_none() && self.ordered.is_none()
     }
 
-    /// Whether this caller may be answered from memory; asks the cluster where that is not known.
+    /// Checks that the caller may be served from memory. For a caller without a token, probes whether auth is disabled, unless that was confirmed recently.
     async fn admit(&self, asked: &Asked) -> Result<(), Status> {
         let is_open = self.open.lock().is_some_and(|sent| sent.elapsed() < OPEN_FOR);
         if asked.token.is_some() || is_open {
@@ -66,8 +64,7 @@ impl Kv {
         Ok(())
     }
 
-    /// The same where keys are leased, which are read while the cluster answers nobody, too: then the lease is what counts, and
-    /// it can't be renewed without a user where users are asked for.
+    /// Like `check_auth`, but succeeds if the cluster is unreachable, because leased keys must stay readable then. The lease bounds the exposure, since it cannot be renewed without credentials once auth is enabled.
     async fn admit_leased(&self, asked: &Asked) -> Result<(), Status> {
         let is_silent = || self.silent.lock().is_some_and(|at| at.elapsed() < OPEN_FOR);
         if self.leasing.is_none() || is_silent() {
@@ -83,7 +80,7 @@ impl Kv {
         }
     }
 
-    /// Somebody has asked the cluster to ask for users.
+    /// Discards the assumption that auth is disabled. Called after forwarding AuthEnable.
     pub fn doubt(&self) {
         *self.open.lock() = None;
     }
@@ -110,7 +107,7 @@ impl Kv {
         self.admit_leased(&asked).await?;
         let client = asked.speaker(&self.client);
         let mut response = match (&self.leasing, &self.ordered) {
-            // What is leased is the newest there is.
+            // A leased key is always current, so it needs no ordering check.
             (Some(leasing), _) if !inner.serializable => leasing.with(client).range(inner).await?,
             (_, Some(ordered)) => ordered.with(client).range(inner).await?,
             (Some(leasing), None) => leasing.with(client).range(inner).await?,
@@ -202,7 +199,7 @@ impl Kv {
     }
 }
 
-/// Ranges that are written: what is kept of them ends before the write is sent, and, whatever became of it, after it.
+/// Invalidates the cached ranges of a write before it is sent, and again on drop, whether or not it succeeded.
 struct Written<'a> {
     kv: &'a Kv,
     ranges: Vec<(Bytes, Bytes)>,
@@ -215,7 +212,7 @@ impl Written<'_> {
         written
     }
 
-    /// The write was answered.
+    /// Records the revision of the completed write.
     fn at(self, header: Option<&pb::ResponseHeader>) {
         self.kv.cache.written(header.map_or(0, |header| header.revision));
     }
@@ -232,7 +229,7 @@ impl Drop for Written<'_> {
     }
 }
 
-/// All that a transaction may write; and what it compares, for who compares knows better than we do (as in etcd).
+/// Collects the ranges that a transaction may write. As in Go etcd, compared ranges are included, because the comparison may reveal newer data than the cache holds.
 fn collect_written(txn: &pb::TxnRequest, ranges: &mut Vec<(Bytes, Bytes)>) {
     ranges.extend(txn.compare.iter().map(|compare| (compare.key.clone(), compare.range_end.clone())));
     for operation in txn.success.iter().chain(&txn.failure) {

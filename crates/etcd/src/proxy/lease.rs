@@ -1,7 +1,6 @@
-//! Keepalives through the proxy: the streams of all clients become one to the cluster, and requests for a lease that is
-//! being renewed already are answered with that renewal.
+//! The proxy's LeaseKeepAlive service. Client streams share an upstream stream, and near-simultaneous requests for the same lease are coalesced.
 //!
-//! Unlike etcd's proxy ours never renews on its own: a lease lives as long as its clients say, not one TTL longer.
+//! Unlike Go etcd's proxy, this one never renews a lease on its own, so a lease does not outlive its clients by an extra TTL.
 
 use api::pb::etcdserverpb as pb;
 use client::{Client, Method};
@@ -15,32 +14,31 @@ use tokio_stream::wrappers::{ReceiverStream, UnboundedReceiverStream};
 use tonic::Status;
 
 const KEEP_ALIVE: Method = Method { path: "/etcdserverpb.Lease/LeaseKeepAlive", repeatable: true };
-/// Answers that wait for a client; it is not read from while there are more.
+/// Maximum number of responses queued for a client. The proxy stops reading the client's requests while the queue is full.
 const ANSWERS_MAX: usize = 64;
-/// Who asks so soon after another that the lease is renewed by one request: no longer, since a client counts the TTL from when it
-/// asked.
+/// Keepalives for one lease within this window share an upstream request. It is short because a client measures the TTL from its own request.
 const TOGETHER: Duration = Duration::from_millis(100);
-/// A stream whose oldest request has had no answer for so long is given up: its member may stand still.
+/// An upstream stream is abandoned if a request gets no response for this long, because the member may be stalled.
 const SILENCE: Duration = Duration::from_secs(3);
-const ENDED: &str = "the stream of renewals to the cluster ended";
-const SILENT: &str = "the stream of renewals to the cluster is silent";
+const ENDED: &str = "lease keepalive stream to the cluster was closed";
+const SILENT: &str = "lease keepalive stream to the cluster timed out";
 
-/// Renews leases for all clients.
+/// Forwards the lease keepalives of all proxy clients.
 #[derive(Debug)]
 pub struct Renewals {
     client: Client,
-    /// One for each kind of caller; gone when none of its clients is left.
+    /// One upstream stream per distinct `StreamOptions`. Each is dropped when its last client disconnects.
     shared: Mutex<HashMap<Terms, Weak<Shared>>>,
 }
 
-/// Who asks, and how.
+/// The request metadata that must match for clients to share an upstream stream.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Terms {
     pub token: Option<String>,
     pub leader_required: bool,
 }
 
-/// A stream to the cluster and those who use it.
+/// An upstream keepalive stream shared by several clients.
 #[derive(Debug)]
 struct Shared {
     client: Client,
@@ -49,18 +47,17 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// `None`: the stream is to be opened.
+    /// Sender for upstream requests, or `None` if no stream is open.
     out: Option<mpsc::UnboundedSender<pb::LeaseKeepAliveRequest>>,
-    /// When it last brought an answer.
+    /// When the stream last received a response.
     heard: Option<Instant>,
-    /// Which stream that is: one that ended takes nothing from its successor.
+    /// Generation of the current stream, so that closing an old stream does not affect its successor.
     opened: u64,
-    /// By stream and lease, in the order of the requests, which is that of the answers: who asked over a stream that has ended is
-    /// not answered by the next.
+    /// Pending requests by stream generation and lease ID, in send order, which is also response order. A response on a new stream never completes a request from an old one.
     waiting: HashMap<(u64, i64), VecDeque<Asked>>,
 }
 
-/// A request, and who waits for its answer.
+/// An upstream keepalive request and the clients waiting for its response.
 #[derive(Debug)]
 struct Asked {
     at: Instant,
@@ -70,7 +67,7 @@ struct Asked {
 type Outcome = Result<pb::LeaseKeepAliveResponse, Status>;
 
 impl Renewals {
-    /// Renewals of the cluster that `client` asks.
+    /// Creates a lease proxy that forwards keepalives through `client`.
     pub fn new(client: Client) -> Arc<Renewals> {
         Arc::new(Renewals { client, shared: Mutex::default() })
     }
@@ -88,7 +85,7 @@ impl Renewals {
         shared
     }
 
-    /// Serves a client's stream: answers come in the order of the requests.
+    /// Serves a client's keepalive stream. Responses are sent in request order.
     pub fn serve(
         &self,
         terms: &Terms,
@@ -97,9 +94,9 @@ impl Renewals {
         let (out, answers) = mpsc::channel(ANSWERS_MAX);
         let shared = self.shared(terms);
         tokio::spawn(async move {
-            // Until the last answer: who asks for nothing more still waits for it.
+            // Keep the upstream stream open until the last response, because a client that half-closes still expects it.
             let held = shared.clone();
-            // A client that goes away ends it, also while nothing comes from it.
+            // The task also stops if the client disconnects while idle.
             let (queue, queued) = mpsc::channel(ANSWERS_MAX);
             let take = async move {
                 while let Some(Ok(request)) = requests.next().await {
@@ -118,7 +115,7 @@ impl Renewals {
     }
 }
 
-/// Sends answers, in the order in which they were asked for, up to the first failure.
+/// Sends responses in request order, stopping after the first error.
 async fn give(mut queued: mpsc::Receiver<oneshot::Receiver<Outcome>>, out: &mpsc::Sender<Outcome>) {
     while let Some(answer) = queued.recv().await {
         let outcome = answer.await.unwrap_or_else(|_| Err(Status::unavailable(ENDED)));
@@ -130,7 +127,7 @@ async fn give(mut queued: mpsc::Receiver<oneshot::Receiver<Outcome>>, out: &mpsc
 }
 
 impl Shared {
-    /// Asks for a renewal; the answer comes when it comes. Requests that wait to be sent are as many as clients have under way.
+    /// Requests a lease renewal and returns a receiver for the result. The upstream queue is bounded by the clients' in-flight requests.
     fn renew(self: &Arc<Self>, lease: i64) -> oneshot::Receiver<Outcome> {
         let (answer, answered) = oneshot::channel();
         let mut state = self.state.lock();
@@ -142,7 +139,7 @@ impl Shared {
         } else if out.send(pb::LeaseKeepAliveRequest { id: lease }).is_ok() {
             waiting.push_back(Asked { at: Instant::now(), answers: vec![answer] });
         } else {
-            // The stream has ended, and is about to tell everybody who waits: somebody who comes now is told at once.
+            // The stream has closed and is about to fail its waiters. Fail this request immediately.
             state.waiting.remove(&key);
         }
         answered
@@ -159,7 +156,7 @@ impl Shared {
         out
     }
 
-    /// Takes the cluster's answers until the stream ends, or nobody uses it any more.
+    /// Dispatches upstream responses until the stream closes, stalls or has no clients left.
     async fn run(
         shared: Weak<Shared>,
         client: Client,
@@ -210,14 +207,14 @@ impl Shared {
             answered
         };
         for answer in answered.into_iter().flat_map(|asked| asked.answers) {
-            // Who has gone does not want to know.
+            // The client may have disconnected.
             drop(answer.send(Ok(response)));
         }
     }
 
     fn is_silent(&self, number: u64) -> bool {
         let state = self.state.lock();
-        // One that answers others is busy.
+        // A member that recently responded to other requests is busy, not stalled.
         if state.heard.is_some_and(|heard| heard.elapsed() < SILENCE) {
             return false;
         }
@@ -244,11 +241,11 @@ impl Shared {
 mod tests {
     use super::*;
 
-    /// A stream that has ended may be told so after the next one was opened.
+    /// The closing of an upstream stream may be handled after its successor has been opened.
     #[tokio::test]
     async fn an_old_stream_takes_nothing_from_the_next() {
         let nobody = client::Config { endpoints: vec!["127.0.0.1:1".into()], ..Default::default() };
-        let client = Client::connect(nobody).await.expect("nothing is asked yet");
+        let client = Client::connect(nobody).await.expect("connecting is lazy");
         let shared = Arc::new(Shared { client, state: Mutex::default() });
         let (ended, _) = mpsc::unbounded_channel();
         *shared.state.lock() = State { out: Some(ended), opened: 1, ..State::default() };
@@ -260,26 +257,26 @@ mod tests {
         let response = pb::LeaseKeepAliveResponse { id: 7, ttl: 3, ..Default::default() };
         shared.end(1, &Status::unavailable(ENDED));
         assert_eq!(old.try_recv().expect("an answer").expect_err("it has ended").message(), ENDED);
-        assert!(new.try_recv().is_err(), "the next stream has not answered");
+        assert!(new.try_recv().is_err(), "the request on the new stream must still be pending");
         shared.tell(2, response);
         assert_eq!(new.try_recv().expect("an answer").expect("a renewal"), response);
     }
 
-    /// A member that stands still takes connections, and answers nobody.
+    /// Simulates a stalled member, which accepts connections but never responds.
     #[tokio::test]
     async fn who_waits_for_a_silent_member_is_told_to_ask_again() {
-        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("loopback is there");
-        let address = silent.local_addr().expect("it is bound").to_string();
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").expect("failed to bind a loopback port");
+        let address = silent.local_addr().expect("listener has an address").to_string();
         let client = Client::new(&client::Config { endpoints: vec![address], ..Default::default() }).expect("a client");
         let shared = Arc::new(Shared { client, state: Mutex::default() });
         let (first, together) = (shared.renew(7), shared.renew(7));
-        assert_eq!(shared.state.lock().waiting[&(1, 7)].len(), 1, "one request for both");
+        assert_eq!(shared.state.lock().waiting[&(1, 7)].len(), 1, "simultaneous renewals share one request");
         tokio::time::sleep(2 * TOGETHER).await;
         let later = shared.renew(7);
-        assert_eq!(shared.state.lock().waiting[&(1, 7)].len(), 2, "its TTL counts from later on");
+        assert_eq!(shared.state.lock().waiting[&(1, 7)].len(), 2, "a later renewal needs its own request");
         for answer in [first, together, later] {
             assert_eq!(answer.await.expect("an answer").expect_err("none of the cluster").message(), SILENT);
         }
-        assert!(shared.state.lock().out.is_none(), "the next one opens another stream");
+        assert!(shared.state.lock().out.is_none(), "the stalled stream must be discarded");
     }
 }

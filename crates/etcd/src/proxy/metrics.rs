@@ -1,4 +1,4 @@
-//! What a proxy counts: its calls as a member counts them, and what it spared the cluster.
+//! gRPC proxy metrics: the same per-RPC metrics as a member, plus the savings from coalescing.
 
 use bytes::{Buf as _, Bytes};
 use http::{HeaderMap, Request, Response};
@@ -11,15 +11,15 @@ use std::time::Instant;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-/// Bytes before each message of gRPC: a flag and a length.
+/// Size of the gRPC message header in bytes: a compression flag and a length.
 const PREFIX: usize = 5;
 
-/// So many watchers got events that the cluster did not have to send.
+/// Records the number of extra watchers that were served by one upstream watch response.
 pub fn events_coalesced(watchers: usize) {
     metrics::PROXY_EVENTS.add(watchers as u64);
 }
 
-/// Counts what a client sends, if it is one of etcd's calls.
+/// Wraps a request body to count received messages, if the method is a known etcd RPC.
 pub fn heard(passing: Option<&Passing>, request: Request<Incoming>) -> Request<Body> {
     let inlet = passing.map(Passing::inlet);
     request.map(|body| match inlet {
@@ -28,7 +28,7 @@ pub fn heard(passing: Option<&Passing>, request: Request<Incoming>) -> Request<B
     })
 }
 
-/// Counts how a call is answered, and writes its line; one that is none of etcd's is not counted.
+/// Wraps a response to record its metrics and log the RPC on completion. Unknown methods have no metrics.
 pub fn counted(passing: Option<Passing>, line: Option<Line>, response: Response<Body>) -> Response<Body> {
     if passing.is_none() && line.is_none() {
         return response;
@@ -40,7 +40,7 @@ pub fn counted(passing: Option<Passing>, line: Option<Line>, response: Response<
     response.map(|body| Body::new(Counting { body, call, messages: Messages::default() }))
 }
 
-/// The line that `--experimental-enable-grpc-logging` asks for, written when its call is over. Keys and values are not in it.
+/// Logs an RPC when it finishes, for `--experimental-enable-grpc-logging`. Keys and values are not logged.
 pub struct Line {
     path: String,
     begun: Instant,
@@ -66,7 +66,7 @@ impl Drop for Line {
     }
 }
 
-/// What hears of a call's end.
+/// The metrics and log record to update when an RPC finishes.
 struct Call {
     passing: Option<Passing>,
     line: Option<Line>,
@@ -87,31 +87,31 @@ fn code_of(fields: &HeaderMap) -> Option<Code> {
     fields.get("grpc-status").map(|code| Code::from_bytes(code.as_bytes()))
 }
 
-/// A body whose messages are counted as they pass.
+/// A response body that counts the gRPC messages sent.
 struct Counting {
     body: Body,
     call: Call,
     messages: Messages,
 }
 
-/// A client's messages, which are counted as they pass.
+/// A request body that counts the gRPC messages received.
 struct Hearing {
     body: Incoming,
     inlet: Inlet,
     messages: Messages,
 }
 
-/// Where one message ends and the next begins.
+/// Tracks gRPC message boundaries in a byte stream.
 #[derive(Debug, Default)]
 struct Messages {
     prefix: [u8; PREFIX],
     has: usize,
-    /// Bytes of the message that are to come.
+    /// Number of bytes remaining in the current message.
     left: usize,
 }
 
 impl Messages {
-    /// Tells the length of each message that begins with these bytes.
+    /// Consumes `bytes` and calls `on_message` with the length from each completed message header.
     fn take(&mut self, mut bytes: &[u8], mut begins: impl FnMut(usize)) {
         while !bytes.is_empty() {
             let skipped = self.left.min(bytes.len());

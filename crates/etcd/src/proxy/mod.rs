@@ -1,15 +1,14 @@
-//! `etcd grpc-proxy start`: a proxy between clients and a cluster, which spares the cluster what several clients want alike.
+//! `etcd grpc-proxy start`: a gRPC proxy that reduces cluster load by caching reads and coalescing watches and lease keepalives.
 //!
 //! ```text
-//! clients ─► rpc::relay (TLS, limits, pings) ─► dispatch ─┬─ kv       namespace, order of reads, answers that are kept (cache)
-//!                                                         ├─ watch    one watch of the cluster for many watchers
-//!                                                         ├─ lease    one stream of renewals for all clients
-//!                                                         ├─ cluster  the proxies in place of the members
+//! clients ─► rpc::relay (TLS, limits, pings) ─► dispatch ─┬─ kv       namespacing, read ordering, range cache
+//!                                                         ├─ watch    one upstream watch for many watchers
+//!                                                         ├─ lease    shared upstream keepalive streams
+//!                                                         ├─ cluster  lists proxies instead of members
 //!                                                         ├─ web      /metrics, /health, /proxy/…
-//!                                                         └─ all else passes as it is ─► client::Client::relay ─► members
+//!                                                         └─ other RPCs, unchanged ─► client::Client::relay ─► members
 //! ```
-//! Invariants: whoever calls, calls under his own token, here and at the cluster; the proxy has no rights of its own. Nothing
-//! waits for a client that does not read. Differences from etcd's proxy: docs/COMPAT.md.
+//! Invariants: every request is forwarded with the caller's own auth token, and the proxy has no permissions of its own. A slow client never blocks other clients. See docs/COMPAT.md for differences from Go etcd's proxy.
 
 mod cache;
 mod call;
@@ -26,7 +25,7 @@ mod web;
 pub use cluster::proxy_address;
 use cobra::Command;
 
-/// `etcd grpc-proxy`.
+/// The `etcd grpc-proxy` command.
 pub const COMMAND: Command = Command {
     usage: "grpc-proxy <subcommand>",
     short: "grpc-proxy related command",

@@ -1,4 +1,4 @@
-//! From flags to a proxy that serves.
+//! Startup of the gRPC proxy.
 
 use super::cluster::{Registration, View};
 use super::dispatch::{Door, MetricsDoor, Services};
@@ -27,34 +27,34 @@ use tls::{Live, self_made};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 
-/// For a connection to a member to come up, and for a call to wait for one (etcd's `DialTimeout`).
+/// Timeout for connecting to a member, and for an RPC to wait for a connection (etcd's `DialTimeout`).
 const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
-/// What clients' connections may speak.
+/// ALPN protocols offered to clients.
 const PROTOCOLS: &[&str] = &["h2", "http/1.1"];
-/// Between attempts to read from the cluster before anything is served in order.
+/// Delay between startup attempts to recover read ordering or to start key leasing.
 const RECOVERY_WAIT: Duration = Duration::from_secs(1);
 
-/// Of the lease that leased keys hang on, seconds (clientv3 `concurrency.defaultSessionTTL`).
+/// TTL in seconds of the session lease used for key leasing (clientv3 `concurrency.defaultSessionTTL`).
 const LEASING_TTL: i64 = 60;
 
-/// `etcd grpc-proxy start`.
+/// Runs `etcd grpc-proxy start`.
 pub fn start(call: &mut Call) -> Result<(), Exit> {
     let given = &call.given;
     flags::check(given)?;
     let level = if given.is_true("debug") { Level::Debug } else { Level::Info };
     logging::start(&logging::Settings { level, ..logging::Settings::default() }).map_err(told)?;
     let allowed = net::connections_allowed().map_err(|e| told(e.to_string()))?;
-    let runtime = net::single_threaded().map_err(|e| told(format!("cannot start the network: {e}")))?;
+    let runtime = net::single_threaded().map_err(|e| told(format!("failed to start the async runtime: {e}")))?;
     runtime.block_on(serve(given, allowed))
 }
 
-/// Said on standard error as it stands.
+/// Prints `text` to stderr and returns exit code 1.
 fn told(text: String) -> Exit {
     cobra::tell(text);
     Exit::code(1)
 }
 
-/// Logged as the last thing.
+/// Logs a fatal error and returns exit code 1.
 fn fatal(text: &str, error: &str) -> Exit {
     Note::new(Level::Fatal, text).text("error", error).log();
     Exit::code(1)
@@ -80,7 +80,7 @@ async fn serve(given: &Parsed, allowed: usize) -> Result<(), Exit> {
     }
 }
 
-/// The files that clients' connections are secured with; made here where `--auto-tls` asks for it.
+/// Returns the TLS settings of the client listener, generating a self-signed certificate for `--auto-tls`.
 fn listener_tls(given: &Parsed) -> Result<Option<tls::Settings>, Exit> {
     let mut settings = flags::listener_tls(given);
     let is_empty = settings.is_empty() && settings.trusted_ca.is_empty();
@@ -98,7 +98,7 @@ fn listener_tls(given: &Parsed) -> Result<Option<tls::Settings>, Exit> {
     Ok(Some(settings))
 }
 
-/// As Go prints a `TLSInfo`.
+/// Formats TLS settings like Go etcd's `TLSInfo.String`.
 fn shown(settings: &tls::Settings) -> String {
     let tls::Settings { cert, key, trusted_ca, crl, client_cert_auth, .. } = settings;
     format!(
@@ -136,7 +136,7 @@ fn limits(given: &Parsed) -> Limits {
     }
 }
 
-/// Threads that serve connections, each with a runtime of its own.
+/// Spawns the threads that serve connections, each with its own runtime.
 fn threads(door: &impl Relay, limits: Limits) -> Result<Vec<mpsc::UnboundedSender<Connection>>, Exit> {
     let failed = |e: std::io::Error| told(format!("cannot start a thread: {e}"));
     let mut threads = Vec::new();
@@ -168,7 +168,7 @@ async fn services(given: &Parsed, listener_tls: &Option<tls::Settings>) -> Resul
     if given.is_true("enable-pprof") {
         Note::new(Level::Info, "gRPC proxy enabled pprof").text("path", "/debug/pprof").log();
         if let Err(why) = profile::heap::start() {
-            tracing::warn!(error = why, "profiles of the heap can't be had");
+            tracing::warn!(error = why, "failed to enable heap profiling");
         }
     }
     let web = Web {
@@ -189,7 +189,7 @@ async fn services(given: &Parsed, listener_tls: &Option<tls::Settings>) -> Resul
     }))
 }
 
-/// Joins those who lease keys below `--experimental-leasing-prefix`; nothing is served before.
+/// Starts key leasing under `--experimental-leasing-prefix`, if set. Retries until it succeeds, which delays serving.
 async fn lease_keys(given: &Parsed, cluster: &Client) -> Option<Leasing> {
     let text = |name: &str| Bytes::copy_from_slice(given.text(name).as_bytes());
     let (namespace, prefix) = (text("namespace"), text("experimental-leasing-prefix"));
@@ -238,7 +238,7 @@ async fn endpoints(given: &Parsed) -> Result<Vec<String>, Exit> {
     })
 }
 
-/// A certificate that names a user would lend that user's rights to whoever uses the proxy (etcd#11970).
+/// Rejects a client certificate with a Common Name, because every proxy client would get that user's permissions (etcd#11970).
 fn check_cluster_tls(settings: &tls::Settings) -> Result<(), Exit> {
     let live = Live::open(settings.clone()).map_err(told)?;
     let name = live.own_names().map(|names| names.common_name).unwrap_or_default();
@@ -255,7 +255,7 @@ fn check_cluster_tls(settings: &tls::Settings) -> Result<(), Exit> {
     Ok(())
 }
 
-/// The way in that clients have, for `/proxy/health`.
+/// Returns a client for the proxy's own advertised address, used by `/proxy/health`.
 async fn own_client(address: &str, listener_tls: &Option<tls::Settings>) -> Result<Option<Client>, Exit> {
     if address.is_empty() {
         return Ok(None);
@@ -271,7 +271,7 @@ async fn own_client(address: &str, listener_tls: &Option<tls::Settings>) -> Resu
     Ok(Some(client))
 }
 
-/// `--endpoints-auto-sync-interval`: follows members that come and go.
+/// Refreshes the endpoints from the member list every `--endpoints-auto-sync-interval`.
 fn keep_in_sync(given: &Parsed, cluster: &Client) {
     let interval = duration(given, "endpoints-auto-sync-interval");
     if interval.is_zero() {
@@ -294,7 +294,7 @@ fn keep_in_sync(given: &Parsed, cluster: &Client) {
     });
 }
 
-/// Nothing is read before it is known how new the cluster is.
+/// Waits for a linearizable read, so that read ordering starts from the cluster's current revision.
 async fn recover_order(cluster: &Ordered) {
     tracing::info!("waiting for linearized read from cluster to recover ordering");
     let request = pb::RangeRequest { key: Bytes::from_static(b"_"), keys_only: true, ..Default::default() };
@@ -320,7 +320,7 @@ fn register(given: &Parsed, cluster: &Client, namespace: &Option<Namespace>, vie
     tokio::spawn(view.clone().follow(registration));
 }
 
-/// `--metrics-addr`: a listener of its own, served on this thread; without, this waits for ever.
+/// Binds `--metrics-addr` and returns a future that serves it on this thread. The future stays pending if the flag is unset.
 async fn serve_metrics(
     given: &Parsed,
     listener_tls: &Option<tls::Settings>,
@@ -358,5 +358,5 @@ async fn serve_metrics(
     })
 }
 
-/// Connections of scrapers.
+/// Maximum number of connections to the metrics listener.
 const METRICS_CONNECTIONS: usize = 256;

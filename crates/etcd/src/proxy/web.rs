@@ -1,4 +1,4 @@
-//! What a proxy answers over plain HTTP: the metrics and the health of the cluster, and its own below `/proxy/`.
+//! The gRPC proxy's HTTP endpoints: the cluster's metrics and health, and the proxy's own under `/proxy/`.
 
 use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
@@ -13,26 +13,27 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tonic::body::Body;
 
-/// How long a health check reads, and how long it waits for a watch (etcd `checkHealth`, `checkProxyHealth`).
+/// Timeout of the read in a health check (etcd `checkHealth`).
 const READ_PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout for creating the watch in a health check (etcd `checkProxyHealth`).
 const WATCH_PATIENCE: Duration = Duration::from_secs(3);
-/// For a member's metrics.
+/// Timeout for fetching a member's metrics.
 const METRICS_PATIENCE: Duration = Duration::from_secs(30);
-/// Bytes of them; a member has about 100 KiB.
+/// Maximum size in bytes of a member's metrics response. A typical one is about 100 KiB.
 const METRICS_MAX: usize = 32 << 20;
-/// The key that health checks look at.
+/// The key that health checks read and watch.
 const KEY: &[u8] = b"a";
 
-/// What plain HTTP is answered with.
+/// Serves the proxy's non-gRPC HTTP requests.
 #[derive(Debug)]
 pub struct Web {
-    /// Asks the cluster.
+    /// Client for the upstream cluster.
     pub cluster: Client,
-    /// Asks this proxy as its clients do; `None`: nobody knows its address.
+    /// Client for this proxy's own advertised address, or `None` if it has none.
     pub own: Option<Client>,
-    /// The member whose metrics are shown.
+    /// The member whose metrics `/metrics` returns.
     pub endpoint: String,
-    /// What it is dialled with.
+    /// TLS client for fetching the member's metrics.
     pub secure: Option<tls::Client>,
     pub profiles: bool,
 }
@@ -94,14 +95,14 @@ impl Web {
     }
 }
 
-/// `GET /metrics` on a connection of its own.
+/// Sends `GET /metrics` on a dedicated connection and returns the body.
 async fn get<S>(stream: S, host: &str) -> Result<Vec<u8>, String>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let shown = |e: hyper::Error| e.to_string();
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(shown)?;
-    // It ends with the last of its answers.
+    // The connection task exits once the response is complete and the sender is dropped.
     tokio::spawn(connection);
     let request = Request::get("/metrics").header(http::header::HOST, host).body(Body::empty());
     let response = sender.send_request(request.map_err(|e| e.to_string())?).await.map_err(shown)?;
@@ -112,13 +113,13 @@ where
             page.extend_from_slice(&data);
         }
         if page.len() > METRICS_MAX {
-            return Err(format!("the page has more than {METRICS_MAX} bytes"));
+            return Err(format!("metrics response exceeds {METRICS_MAX} bytes"));
         }
     }
     Ok(page)
 }
 
-/// Why the cluster can't be read, if it can't. Who may not read has got an answer.
+/// Reads a key and returns the reason if that fails. An auth error counts as healthy, because the cluster responded.
 async fn unwell(client: &Client) -> Option<String> {
     let request = pb::RangeRequest { key: Bytes::from_static(KEY), ..Default::default() };
     match client.with_timeout(READ_PATIENCE).range(request).await {
@@ -138,7 +139,7 @@ fn health(reason: Option<String>) -> Response<Body> {
     }
 }
 
-/// As Go's `http.Error`.
+/// Builds a plain-text error response like Go's `http.Error`.
 fn error(code: StatusCode, text: &str) -> Response<Body> {
     let mut response = answer(code, "text/plain; charset=utf-8", format!("{text}\n"));
     response.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
@@ -152,7 +153,7 @@ fn answer(code: StatusCode, content_type: &'static str, text: impl Into<Bytes>) 
     response
 }
 
-/// A body that is there as a whole.
+/// An HTTP body that consists of one in-memory chunk.
 struct Text(Option<Bytes>);
 
 impl http_body::Body for Text {

@@ -1,4 +1,4 @@
-//! Collects the facts that the doctor judges. Each round queries all endpoints concurrently and has a share of the timeout.
+//! Collects the data for `check doctor`. Each round queries all endpoints concurrently and gets a share of the timeout.
 
 use super::{Examined, Hash, Member, State, Web};
 use crate::globals::Ctl;
@@ -9,19 +9,18 @@ use api::pb::etcdserverpb as pb;
 use client::{Address, Client};
 use std::time::{Duration, Instant, SystemTime};
 
-/// How often a member's answer is timed.
+/// Number of Status calls used to measure a member's latency.
 const ROUND_TRIPS: usize = 3;
-/// Observations that a histogram needs to say something.
+/// Minimum number of samples for a histogram's p99 to be meaningful.
 const OBSERVATIONS_MIN: f64 = 20.0;
-/// Endpoints that are asked at most: a cluster has seven members, each with an address or two.
+/// Maximum number of endpoints to query. A cluster normally has at most seven members, with one or two addresses each.
 const ENDPOINTS_MAX: usize = 64;
 /// Slowest hashing that the doctor waits for by default, in bytes per second: a throttled member on a slow disk.
 const HASH_BYTES_PER_SECOND: u64 = 2_000_000;
-/// Cause and cure, as a hint has them.
-const ELSEWHERE: &str = "its advertised client URL leads to another member; give each member --advertise-client-urls of its own, \
-                         and meanwhile name all their addresses: --endpoints=HOST1:2379,HOST2:2379";
+/// Message for a client URL that reaches a different member, in the `cause; remedy` format of hints.
+const ELSEWHERE: &str = "its advertised client URL leads to another member; set a distinct --advertise-client-urls on each member, and until then pass all addresses: --endpoints=HOST1:2379,HOST2:2379";
 
-/// Examines the cluster.
+/// Collects the status, metrics, alarms and hashes of all members.
 pub async fn examine(ctl: &Ctl) -> Examined {
     let started = Instant::now();
     let share = ctl.timeout() / 10;
@@ -79,7 +78,7 @@ async fn active_alarms(client: &Client) -> Option<Vec<(String, u64)>> {
     Some(response.alarms.iter().map(|alarm| (alarm.alarm().as_str_name().to_owned(), alarm.member_id)).collect())
 }
 
-/// The endpoints to ask: each member's first URL, then those that were given and are none of these.
+/// Returns the endpoints to query: each member's first client URL, followed by any other endpoints that the user gave.
 fn plan(listed: Option<&[pb::Member]>, given: &[String]) -> Vec<Member> {
     let mut all: Vec<Member> = Vec::new();
     for member in listed.unwrap_or_default() {
@@ -105,7 +104,7 @@ fn place(endpoint: &str) -> String {
     Address::parse(endpoint).authority().to_owned()
 }
 
-/// Asks all at once, for three shares of the time, and explains a failure within two more.
+/// Queries all endpoints concurrently. Allows `3 * share` for the query and `2 * share` for diagnosing a failure.
 async fn ask_all(ctl: &Ctl, listed: Option<&[pb::Member]>, share: Duration) -> Vec<Member> {
     let mut asking = tokio::task::JoinSet::new();
     for (n, member) in plan(listed, ctl.client.endpoints()).into_iter().enumerate() {
@@ -156,22 +155,22 @@ fn are_distinct(a: &Member, b: &Member) -> bool {
 
 async fn ask(member: Member, client: &Client, asked: &Asked, share: Duration) -> Member {
     if member.endpoint.is_empty() {
-        return Member { state: Err("it never started, and has no address".into()), ..member };
+        return Member { state: Err("member has never started and has no client URL".into()), ..member };
     }
     let (time, endpoint) = (share * 3, [member.endpoint.clone()]);
     let page = tokio::time::timeout(time, metrics(&member.endpoint, asked));
     let (state, page) = tokio::join!(unless_failed(asked, &endpoint, status(client)), page);
     let state = state.flatten();
-    let web = page.unwrap_or_else(|_| Err(format!("no answer within {}", go::format_duration(time))));
+    let web = page.unwrap_or_else(|_| Err(format!("no response within {}", go::format_duration(time))));
     let Some(answer) = state else {
         let explained = tokio::time::timeout(share * 2, hints::explain(asked, &member.endpoint)).await;
-        let state = Err(explained.unwrap_or_else(|_| "there was no answer in time; look at that process".into()));
+        let state = Err(explained.unwrap_or_else(|_| "request timed out; check the etcd process".into()));
         return Member { state, web, ..member };
     };
     answered(member, answer, web)
 }
 
-/// What is known of a member where somebody answered: he may be another, as where all advertise `http://localhost:2379`.
+/// Adds a Status response to `member`. Records an error if a different member responded, as happens when all members advertise `http://localhost:2379`.
 fn answered(member: Member, (id, is_learner, state): (u64, bool, State), web: Result<Web, String>) -> Member {
     if member.id != 0 && member.id != id {
         return Member { state: Err(ELSEWHERE.into()), ..member };
@@ -179,8 +178,7 @@ fn answered(member: Member, (id, is_learner, state): (u64, bool, State), web: Re
     Member { id, is_learner, state: Ok(state), web, ..member }
 }
 
-/// The answer, unless each of these endpoints has failed: a client goes on until its time is over, but a doctor has seen
-/// enough. Who is refused for his token is about to log in: that is no failure yet.
+/// Runs `request`, but returns `None` as soon as all `endpoints` have failed instead of letting the client retry until its deadline. A rejected token does not count as a failure if the client can log in again.
 async fn unless_failed<T>(asked: &Asked, endpoints: &[String], asking: impl Future<Output = T>) -> Option<T> {
     const LOOK: Duration = Duration::from_millis(20);
     let failures = &asked.config.failures;
@@ -201,7 +199,7 @@ async fn unless_failed<T>(asked: &Asked, endpoints: &[String], asking: impl Futu
     }
 }
 
-/// Who it is, whether it is a learner, and its state.
+/// Returns the member's ID, whether it is a learner, and its state.
 async fn status(client: &Client) -> Option<(u64, bool, State)> {
     let mut round_trip = Duration::MAX;
     let mut last = client.status(pb::StatusRequest {}).await.ok()?;
@@ -213,7 +211,7 @@ async fn status(client: &Client) -> Option<(u64, bool, State)> {
         round_trip = round_trip.min(start.elapsed());
     }
     let mut members = match last.is_learner {
-        // Learners refuse the request.
+        // Learners reject MemberList.
         true => Vec::new(),
         false => client.member_list(pb::MemberListRequest { linearizable: false }).await.unwrap_or_default().members,
     };
@@ -267,11 +265,11 @@ async fn metrics(endpoint: &str, asked: &Asked) -> Result<Web, String> {
     Ok(web)
 }
 
-/// How far a clock that shows whole seconds is off; 0 while it may be right.
+/// Returns the smallest clock offset, in seconds, that explains a `Date` header received between `before` and `after`. Returns 0 if the clocks may agree.
 fn offset(date: SystemTime, before: SystemTime, after: SystemTime) -> f64 {
     let seconds =
         |later: SystemTime, earlier: SystemTime| later.duration_since(earlier).map_or(0.0, |d| d.as_secs_f64());
-    // It said `date` at some moment of [before, after], and then it was in [date, date + 1 s).
+    // At some local time in [before, after], the server's clock was in [date, date + 1 s).
     let ahead = seconds(date, after);
     let behind = seconds(before, date + Duration::from_secs(1));
     if behind > 0.0 { -behind } else { ahead }
@@ -352,7 +350,7 @@ mod tests {
             let asked = Asked { config, ..Asked::default() };
             let login = async {
                 asked.config.failures.note(&endpoint[0], client::Cause::refusal(&row));
-                // Many looks long.
+                // Sleep for many poll intervals.
                 tokio::time::sleep(Duration::from_millis(500)).await;
             };
             let answer = unless_failed(&asked, &endpoint, login).await;
@@ -376,7 +374,7 @@ mod tests {
         let here = ask(&[], &[2, 2, 2]);
         assert_eq!(shown(&here), [(1, "m1".into(), false), (2, "m2".into(), true), (3, "m3".into(), false)]);
         assert!(here[0].state.as_ref().is_err_and(|why| why.starts_with("its advertised client URL leads to another")));
-        // Who names an address of his own for one of them sees that one.
+        // A member becomes reachable when the user passes its real address.
         let here = ask(&["c:1".into()], &[2, 2, 2, 3]);
         assert_eq!(shown(&here)[2], (3, "m3".into(), true));
         assert!(here.len() == 3 && here[2].endpoint == "c:1" && here[2].is_listed, "{here:?}");

@@ -1,37 +1,37 @@
-//! From what was seen to what it means: pure, so that each rule is tested with values.
+//! The diagnostic rules of `check doctor`. They are pure functions of the collected data, so they can be tested without a cluster.
 
 use super::Severity::{self, Critical, Note, Warning};
 use super::{Examined, Finding, Member, State};
 use crate::hints;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// More voters than this cost writes more than they save (etcd's own advice).
+/// Recommended maximum number of voters, from etcd's documentation. More voters slow down writes for little gain.
 const VOTERS_MAX: usize = 7;
-/// Shares of the quota that are warned of.
+/// Fractions of the backend quota at which the database size is a warning, and critical.
 const QUOTA_WARNING: f64 = 0.8;
 const QUOTA_CRITICAL: f64 = 0.95;
-/// Free space that a defrag would give back: this share of the file, and at least so many bytes.
+/// A defrag is suggested when free space is at least this fraction of the file and at least `FREE_BYTES_MIN`.
 const FREE_SHARE: f64 = 0.5;
 const FREE_BYTES_MIN: i64 = 100 << 20;
-/// Days of a certificate.
+/// Remaining certificate lifetimes, in days, below which the finding is a warning, and critical.
 const DAYS_WARNING: i64 = 30;
 const DAYS_CRITICAL: i64 = 3;
-/// Seconds that clocks may differ: certificates and logs suffer, raft and leases do not.
+/// Tolerated clock skew, in seconds. Skew affects certificates and log timestamps, but not raft or leases.
 const CLOCK_S: f64 = 1.0;
-/// Entries and revisions that a member may be behind while it is asked one after the other.
+/// Tolerated lag, in entries or revisions. Some lag is expected, because members are not sampled at the same instant.
 const LAG: u64 = 1000;
-/// Revisions that are kept without any compaction.
+/// Numbers of revisions at which a cluster that was never compacted gets a note, and a warning.
 const HISTORY_NOTE: i64 = 1000;
 const HISTORY_WARNING: i64 = 100_000;
-/// Revisions since the last compaction: more than most clusters write between two that are made from time to time.
+/// Number of revisions since the last compaction that triggers a note. Most clusters write fewer between periodic compactions.
 const HISTORY_SINCE: i64 = 100_000;
-/// Seconds; etcd's advice for 99 of 100 syncs and commits.
+/// p99 latency limits that etcd recommends for WAL fsyncs and backend commits, in seconds.
 const WAL_FSYNC_S: f64 = 0.010;
 const BACKEND_COMMIT_S: f64 = 0.025;
-/// … and what is more than a heartbeat's interval (100 ms) between members.
+/// Round-trip time limit in seconds, equal to the default heartbeat interval of 100 ms.
 const ROUND_TRIP_S: f64 = 0.1;
 
-/// All findings, the worst first; of one severity in the order of the members.
+/// Runs all checks and returns the findings, ordered by severity and then by member.
 pub fn judge(seen: &Examined) -> Vec<Finding> {
     // The other checks assume one cluster, and would advise discarding one side's data.
     if let Some(finding) = split_brain(seen) {
@@ -59,7 +59,7 @@ pub fn judge(seen: &Examined) -> Vec<Finding> {
 }
 
 impl Member {
-    /// Its name, else its endpoint, else its id.
+    /// Returns the member's name, falling back to its endpoint and then its ID.
     pub fn shown(&self) -> String {
         match (self.name.is_empty(), self.endpoint.is_empty()) {
             (false, _) => self.name.clone(),
@@ -100,8 +100,7 @@ fn names<'a>(members: impl IntoIterator<Item = &'a Member>) -> String {
 }
 
 /// Remedy for a lost quorum. It names no survivor, because only their WALs show which one has the most data.
-const QUORUM_CURE: &str = "start the members that are down; only if they are gone for good, stop all remaining members and pass all \
-                           their data directories to etcdutl recover, which picks the newest";
+const QUORUM_CURE: &str = "start the members that are down; only if they are permanently lost, stop all remaining members and pass all their data directories to etcdutl recover, which picks the newest";
 
 /// Finds two groups with the same cluster ID and different leaders, where one group does not list the other group's leader.
 fn split_brain(seen: &Examined) -> Option<Finding> {
@@ -169,13 +168,13 @@ fn identities(seen: &Examined, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Whether it answers nobody for want of a leader: its page says so to everybody.
+/// Returns whether the member failed the Status call and its metrics, which need no login, show that it has no leader.
 fn is_mute(member: &Member) -> bool {
     let has_leader = || member.web.as_ref().ok()?.metrics.sum("etcd_server_has_leader");
     member.state.is_err() && has_leader() == Some(0.0)
 }
 
-/// Whether writes are possible at all. Voters that can't be reached from here may reach one another.
+/// Checks for a quorum and a leader. Voters that are unreachable from this host may still reach each other.
 fn quorum(seen: &Examined, findings: &mut Vec<Finding>) {
     let (all, up) = (voters(seen).count(), voters(seen).filter(|member| member.state.is_ok()).count());
     let current = || states(seen).filter(|(member, _)| member.is_listed || !seen.is_listed);
@@ -188,30 +187,29 @@ fn quorum(seen: &Examined, findings: &mut Vec<Finding>) {
     let mute: Vec<String> = seen.members.iter().filter(|member| is_mute(member)).map(Member::shown).collect();
     if states(seen).next().is_none() && !mute.is_empty() {
         let found = format!(
-            "{} runs and knows no leader: more than half of the voters are down, or out of its reach. Until there is one \
-             nobody can log in, and it tells nothing else",
+            "{} is running but has no leader: a majority of the voters is down or unreachable. No further details are available, because logging in requires a leader",
             mute.join(", ")
         );
         findings.push(of_cluster(Critical, "quorum", found, QUORUM_CURE));
     } else if !seen.is_listed && states(seen).next().is_none() {
-        let cure = "mend what is found at the endpoints below, or name others with --endpoints";
-        findings.push(of_cluster(Critical, "unreachable", "no endpoint answers", cure));
+        let cure = "fix the endpoint errors below, or pass other --endpoints";
+        findings.push(of_cluster(Critical, "unreachable", "no endpoint is reachable", cure));
     } else if !seen.is_listed && states(seen).all(|(member, _)| member.is_learner) {
         let found = "only learners responded, and a learner cannot show whether the cluster has a quorum";
         findings.push(of_cluster(Critical, "unreachable", found, "pass the voters' client URLs in --endpoints"));
     } else if all > 0 && up < all / 2 + 1 && seen.alarms.is_some() {
-        let found = format!("only {up} of {all} voters can be reached from here; the cluster works all the same");
-        let cure = "give them client URLs that this host can reach (--advertise-client-urls), or ask from another host";
+        let found = format!("only {up} of {all} voters are reachable from this host, but the cluster still has a quorum");
+        let cure = "set --advertise-client-urls to addresses that this host can reach, or run the check from another host";
         findings.push(of_cluster(Warning, "reach", found, cure));
     } else if all > 0 && up < all / 2 + 1 {
-        let found = format!("quorum is lost: {up} of {all} voters answer, {} are needed", all / 2 + 1);
+        let found = format!("quorum is lost: {up} of {all} voters responded, {} are needed", all / 2 + 1);
         findings.push(of_cluster(Critical, "quorum", found, QUORUM_CURE));
     } else if leaders.is_empty() {
-        let cure = "look at the members' logs for elections, and at the network between their peer URLs; ask again";
-        findings.push(of_cluster(Critical, "leader", "no member knows a leader", cure));
+        let cure = "check the members' logs for elections and the network between their peer URLs, then run the check again";
+        findings.push(of_cluster(Critical, "leader", "no member has a leader", cure));
     } else if leaders.len() > 1 && clusters(seen).len() == 1 {
-        let cure = "ask again; if it stays so, look at the network between the members";
-        findings.push(of_cluster(Warning, "leader", "members follow different leaders: an election is going on", cure));
+        let cure = "run the check again; if this persists, check the network between the members";
+        findings.push(of_cluster(Warning, "leader", "members report different leaders: an election is in progress", cure));
     }
     for (member, _) in current().filter(|(_, state)| state.leader == 0 && !leaders.is_empty()) {
         let found = "it has no leader although other members do: it is cut off, and its data is stale";
@@ -220,14 +218,14 @@ fn quorum(seen: &Examined, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Which alarm, and who raised it.
+/// Parses an entry of the Status errors into the alarm type and the ID of the member that raised it.
 fn alarm_of(error: &str) -> Option<(String, u64)> {
     let (id, alarm) = error.strip_prefix("memberID:")?.split_once("alarm:")?;
     Some((alarm.trim().to_owned(), id.trim().parse().ok()?))
 }
 
 fn alarms(seen: &Examined, findings: &mut Vec<Finding>) {
-    // Without an answer there is what each member's status says of all: `memberID:7 alarm:NOSPACE`.
+    // If the Alarm RPC failed, use the Status errors, which list all alarms as `memberID:7 alarm:NOSPACE`.
     let told = || states(seen).flat_map(|(_, state)| &state.errors).filter_map(|error| alarm_of(error)).collect();
     let known = seen.alarms.as_ref().map_or_else(told, |alarms| alarms.iter().cloned().collect::<BTreeSet<_>>());
     for (alarm, id) in &known {
@@ -235,18 +233,18 @@ fn alarms(seen: &Examined, findings: &mut Vec<Finding>) {
             seen.members.iter().find(|member| member.id == *id).map_or_else(|| format!("{id:x}"), Member::shown);
         let cure = match alarm.as_str() {
             "NOSPACE" => format!(
-                "delete keys that nobody needs, then type: {} ; etcdctl defrag --cluster ; etcdctl alarm disarm",
+                "delete unneeded keys, then run: {} ; etcdctl defrag --cluster ; etcdctl alarm disarm",
                 hints::compaction("")
             ),
-            _ => "remove the member that differs, clear its data directory, add it again; then etcdctl alarm disarm"
+            _ => "remove the corrupted member, clear its data directory and add it again; then run etcdctl alarm disarm"
                 .into(),
         };
-        let found = format!("alarm {alarm}: all members refuse writes");
+        let found = format!("alarm {alarm}: all members reject writes");
         findings.push(Finding { severity: Critical, check: "alarm", member: raiser, found, cure });
     }
 }
 
-/// A member that does not answer.
+/// Reports a member that is unreachable or has never started.
 fn answers(member: &Member, findings: &mut Vec<Finding>) {
     let Err(why) = &member.state else { return };
     if is_mute(member) {
@@ -254,13 +252,13 @@ fn answers(member: &Member, findings: &mut Vec<Finding>) {
     }
     if member.is_listed && member.name.is_empty() {
         let cure = format!("start it, or remove it: etcdctl member remove {:x}", member.id);
-        let effect = if member.is_learner { "" } else { ", and counts for quorum" };
-        findings.push(member.finds(Critical, "unstarted", format!("it was added and never started{effect}"), cure));
+        let effect = if member.is_learner { "" } else { ", and counts toward the quorum size" };
+        findings.push(member.finds(Critical, "unstarted", format!("member was added but never started{effect}"), cure));
         return;
     }
-    // A hint has both, with a semicolon between them.
-    let (found, cure) = why.split_once("; ").unwrap_or((why, "look at its log"));
-    findings.push(member.finds(Critical, "unreachable", format!("{} does not answer: {found}", member.endpoint), cure));
+    // Hints have the form `cause; remedy`.
+    let (found, cure) = why.split_once("; ").unwrap_or((why, "check the member's log"));
+    findings.push(member.finds(Critical, "unreachable", format!("{} is unreachable: {found}", member.endpoint), cure));
 }
 
 fn size(bytes: i64) -> String {
@@ -273,22 +271,22 @@ fn space(member: &Member, state: &State, findings: &mut Vec<Finding>) {
         let severity = if state.size as f64 >= QUOTA_CRITICAL * quota as f64 { Critical } else { Warning };
         let percent = state.size.saturating_mul(100) / quota;
         let found =
-            format!("its database has {} of {}, {percent} % of --quota-backend-bytes", size(state.size), size(quota));
+            format!("database size is {} of {}, {percent}% of --quota-backend-bytes", size(state.size), size(quota));
         let cure = format!(
-            "delete keys that nobody needs, then type: {} ; etcdctl defrag --cluster; or a larger quota on all members",
+            "delete unneeded keys, then run: {} ; etcdctl defrag --cluster; or raise the quota on all members",
             hints::compaction("")
         );
         findings.push(member.finds(severity, "quota", found, cure));
     }
     let free = state.size - state.size_in_use;
     if free >= FREE_BYTES_MIN && free as f64 >= FREE_SHARE * state.size as f64 {
-        let found = format!("{} of its {} are free inside of the file", size(free), size(state.size));
-        let cure = format!("etcdctl --endpoints={} defrag gives them back to the disk", member.endpoint);
+        let found = format!("{} of the {} database file is unused", size(free), size(state.size));
+        let cure = format!("to reclaim the space, run: etcdctl --endpoints={} defrag", member.endpoint);
         findings.push(member.finds(Note, "fragmentation", found, cure));
     }
 }
 
-/// Whether a member keeps up with the others.
+/// Checks a member's lag, learner status, reported errors and latency.
 fn follows(seen: &Examined, member: &Member, state: &State, findings: &mut Vec<Finding>) {
     let same = || states(seen).map(|(_, other)| other).filter(|other| other.cluster == state.cluster);
     let newest = |of: fn(&State) -> u64| same().map(of).max().unwrap_or(0);
@@ -298,8 +296,8 @@ fn follows(seen: &Examined, member: &Member, state: &State, findings: &mut Vec<F
         ("revision", newest(|state| state.revision.unsigned_abs()).saturating_sub(state.revision.unsigned_abs())),
     ];
     for (what, lag) in behind.into_iter().filter(|(_, lag)| *lag > LAG) {
-        let cure = "ask again: if it does not catch up, look at its disk, its processor and its network";
-        findings.push(member.finds(Warning, "lag", format!("its {what} is {lag} behind"), cure));
+        let cure = "run the check again; if the member does not catch up, check its disk, CPU and network";
+        findings.push(member.finds(Warning, "lag", format!("{what} lags by {lag}"), cure));
     }
     if member.is_learner {
         let cure = format!("when it has caught up: etcdctl member promote {:x} ; then run this check again", member.id);
@@ -308,15 +306,15 @@ fn follows(seen: &Examined, member: &Member, state: &State, findings: &mut Vec<F
     }
     let own = state.errors.iter().filter(|error| !error.contains("NOSPACE") && !error.contains("CORRUPT"));
     for error in own.filter(|error| !error.contains("no leader")) {
-        findings.push(member.finds(Warning, "errors", format!("it says: {error}"), "see docs/errors.md"));
+        findings.push(member.finds(Warning, "errors", format!("member reports: {error}"), "see docs/errors.md"));
     }
     if state.round_trip.as_secs_f64() > ROUND_TRIP_S {
-        let found = format!("its answers take {} from here", go::format_duration(state.round_trip));
-        findings.push(member.finds(Warning, "network", found, "look at the network from here to it, and at its load"));
+        let found = format!("round-trip time from this host is {}", go::format_duration(state.round_trip));
+        findings.push(member.finds(Warning, "network", found, "check the member's load and the network to it"));
     }
 }
 
-/// What the web page and the certificate said.
+/// Checks a member's clock, certificate expiry and latency metrics.
 fn page(member: &Member, findings: &mut Vec<Finding>) {
     let web = match &member.web {
         Ok(web) => web,
@@ -325,7 +323,7 @@ fn page(member: &Member, findings: &mut Vec<Finding>) {
                 let found = format!(
                     "/metrics is unavailable ({why}), so its disk, network, clock and certificate were not checked"
                 );
-                let cure = "let this host ask /metrics at its client URL";
+                let cure = "allow this host to fetch /metrics from the member's client URL";
                 findings.push(member.finds(Note, "metrics", found, cure));
             }
             return;
@@ -338,19 +336,19 @@ fn page(member: &Member, findings: &mut Vec<Finding>) {
     }
     if let Some(days) = web.certificate_days.filter(|days| *days < DAYS_WARNING) {
         let severity = if days < DAYS_CRITICAL { Critical } else { Warning };
-        let cure = "put a new one in its --cert-file and --key-file: it is taken into use without a restart";
-        findings.push(member.finds(severity, "certificate", format!("its certificate ends in {days} days"), cure));
+        let cure = "replace the files given by --cert-file and --key-file; they are reloaded without a restart";
+        findings.push(member.finds(severity, "certificate", format!("server certificate expires in {days} days"), cure));
     }
-    let disk = "give its data directory a quicker disk, or one that nobody else writes to";
-    let ways = "members should be near each other; else raise --heartbeat-interval and --election-timeout on all";
+    let disk = "move the data directory to a faster or dedicated disk";
+    let ways = "reduce the latency between members, or raise --heartbeat-interval and --election-timeout on all of them";
     for (check, what, took, limit, cure) in [
-        ("disk", "sync its log", web.wal_fsync, WAL_FSYNC_S, disk),
-        ("disk", "commit its database", web.backend_commit, BACKEND_COMMIT_S, disk),
-        ("network", "reach its peers and back", web.peer_round_trip, ROUND_TRIP_S, ways),
+        ("disk", "WAL fsync latency", web.wal_fsync, WAL_FSYNC_S, disk),
+        ("disk", "backend commit latency", web.backend_commit, BACKEND_COMMIT_S, disk),
+        ("network", "peer round-trip time", web.peer_round_trip, ROUND_TRIP_S, ways),
     ] {
         if let Some(took) = took.filter(|took| *took > limit) {
             let (took, limit) = (milliseconds(took), milliseconds(limit));
-            let found = format!("1 time in 100 it takes about {took} to {what} (since its start; {limit} is well)");
+            let found = format!("p99 {what} since startup is {took} (recommended: at most {limit})");
             findings.push(member.finds(Warning, check, found, cure));
         }
     }
@@ -363,16 +361,15 @@ fn milliseconds(seconds: f64) -> String {
     }
 }
 
-/// What all members should have in common.
+/// Checks that all members have the same cluster ID and versions, and reports an ongoing downgrade.
 fn agreement(seen: &Examined, findings: &mut Vec<Finding>) {
     let distinct =
         |of: fn(&State) -> &String| states(seen).map(|(_, state)| of(state).clone()).collect::<BTreeSet<_>>();
     let shown = |all: BTreeSet<String>| all.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join(", ");
     let clusters = clusters(seen);
     if clusters.len() > 1 {
-        let cure = "name endpoints of one cluster; a member that founded one of its own by mistake starts anew, with an empty \
-                    data directory and --initial-cluster-state=existing";
-        findings.push(of_cluster(Critical, "cluster", "the endpoints are of different clusters", cure));
+        let cure = "pass the endpoints of one cluster; if a member bootstrapped its own cluster by mistake, restart it with an empty data directory and --initial-cluster-state=existing";
+        findings.push(of_cluster(Critical, "cluster", "the endpoints belong to different clusters", cure));
     }
     for (check, what, all) in [
         ("version", "versions", distinct(|state| &state.version)),
@@ -380,11 +377,11 @@ fn agreement(seen: &Examined, findings: &mut Vec<Finding>) {
     ] {
         if all.len() > 1 {
             let found = format!("members have different {what}: {}", shown(all));
-            findings.push(of_cluster(Note, check, found, "finish the upgrade or the downgrade that is going on"));
+            findings.push(of_cluster(Note, check, found, "finish the ongoing upgrade or downgrade"));
         }
     }
     if let Some(target) = states(seen).find_map(|(_, state)| state.downgrade.as_ref()) {
-        let cure = "exchange the programs one by one, or etcdctl downgrade cancel";
+        let cure = "replace the etcd binaries one member at a time, or run etcdctl downgrade cancel";
         findings.push(of_cluster(Note, "downgrade", format!("a downgrade to {target} is enabled"), cure));
     }
 }
@@ -433,7 +430,7 @@ fn hashes(seen: &Examined, findings: &mut Vec<Finding>) {
     }
 }
 
-/// How many members there are.
+/// Checks the number of voters.
 fn shape(seen: &Examined, findings: &mut Vec<Finding>) {
     let count = voters(seen).count();
     let add = "etcdctl member add NAME --peer-urls=URL --learner, start it, etcdctl member promote ID";
@@ -441,38 +438,38 @@ fn shape(seen: &Examined, findings: &mut Vec<Finding>) {
         findings.push(of_cluster(
             Note,
             "size",
-            "there is one voter: with it everything is lost",
-            format!("three are usual: {add}"),
+            "the cluster has one voter and cannot tolerate any failure",
+            format!("grow the cluster to three voters: {add}"),
         ));
     } else if count > 1 && count.is_multiple_of(2) {
-        let found = format!("there are {count} voters: no more may fail than with {}", count - 1);
+        let found = format!("the cluster has {count} voters, which tolerate no more failures than {}", count - 1);
         findings.push(of_cluster(
             Warning,
             "size",
             found,
-            format!("one more, or one less: {add}; or etcdctl member remove ID"),
+            format!("add a voter ({add}) or remove one (etcdctl member remove ID)"),
         ));
     }
     if count > VOTERS_MAX {
-        let found = format!("there are {count} voters: each write waits for {}", count / 2 + 1);
-        findings.push(of_cluster(Warning, "size", found, format!("{VOTERS_MAX} at most: etcdctl member remove ID")));
+        let found = format!("the cluster has {count} voters, so each write waits for {} of them", count / 2 + 1);
+        findings.push(of_cluster(Warning, "size", found, format!("use at most {VOTERS_MAX} voters: etcdctl member remove ID")));
     }
 }
 
-/// History that nobody compacts, or nobody any more.
+/// Checks whether the history has never been compacted, or not for a long time.
 fn history(seen: &Examined, findings: &mut Vec<Finding>) {
     let compacted = seen.members.iter().filter_map(|member| member.hash).map(|hash| hash.compacted).max();
     let revision = states(seen).map(|(_, state)| state.revision).max().unwrap_or(0);
     let Some(compacted) = compacted.map(|compacted| compacted.max(0)) else { return };
     let kept = revision - compacted;
     let (severity, found) = match compacted {
-        0 if kept >= HISTORY_WARNING => (Warning, "nothing was ever compacted".to_owned()),
-        0 if kept >= HISTORY_NOTE => (Note, "nothing was ever compacted".to_owned()),
+        0 if kept >= HISTORY_WARNING => (Warning, "the history has never been compacted".to_owned()),
+        0 if kept >= HISTORY_NOTE => (Note, "the history has never been compacted".to_owned()),
         1.. if kept >= HISTORY_SINCE => (Note, format!("the last compaction was at revision {compacted}")),
         _ => return,
     };
-    let found = format!("{found}: the history of {kept} revisions is kept");
-    let cure = "start all members with --auto-compaction-retention=1h, or compact from time to time (Kubernetes does)";
+    let found = format!("{found}: {kept} revisions are retained");
+    let cure = "start all members with --auto-compaction-retention=1h, or compact periodically as Kubernetes does";
     findings.push(of_cluster(severity, "compaction", found, cure));
 }
 
@@ -528,10 +525,10 @@ mod tests {
     fn without_a_leader_who_has_users_says_so_on_its_page_alone() {
         let metrics = crate::metrics::Metrics::parse("etcd_server_has_leader 0\n");
         let web = Ok(Web { metrics, ..Web::default() });
-        let mute = Member { state: Err("no answer".into()), is_listed: false, web, ..member(1) };
+        let mute = Member { state: Err("no response".into()), is_listed: false, web, ..member(1) };
         let seen = Examined { members: vec![mute], ..Examined::default() };
         assert_eq!(found(&seen), one(Critical, "quorum", ""));
-        assert!(judge(&seen)[0].found.starts_with("m1 runs and knows no leader: "));
+        assert!(judge(&seen)[0].found.starts_with("m1 is running but has no leader: "));
     }
 
     #[test]
@@ -544,7 +541,7 @@ mod tests {
             member.web.as_mut().unwrap()
         }
         let table: [(Severity, &str, Break); 16] = [
-            (Critical, "unreachable", |m| m.state = Err("nobody listens; start it".into())),
+            (Critical, "unreachable", |m| m.state = Err("connection refused; start it".into())),
             (Critical, "quota", |m| state(m).size = 2_100_000_000),
             (Warning, "quota", |m| state(m).size = 1_800_000_000),
             (Note, "fragmentation", |m| (state(m).size, state(m).size_in_use) = (300 << 20, 100 << 20)),
@@ -563,7 +560,7 @@ mod tests {
         ];
         for (severity, check, fault) in table {
             let mut seen = cluster(4);
-            // Three voters, whichever it is.
+            // Make the fourth member a learner, which leaves three voters.
             seen.members[3].is_learner = true;
             fault(&mut seen.members[1]);
             let is_here = |all: &[(Severity, &str, String)]| all.contains(&(severity, check, "m2".to_owned()));
@@ -581,7 +578,7 @@ mod tests {
         let mut seen = cluster(3);
         seen.alarms = Some(vec![("NOSPACE".into(), 2)]);
         assert_eq!(found(&seen), one(Critical, "alarm", "m2"));
-        // What members' status says counts where the log does not answer.
+        // If the Alarm RPC fails, alarms are taken from the Status errors.
         seen.alarms = None;
         assert_eq!(found(&seen), []);
         for at in [0, 2] {
@@ -590,16 +587,16 @@ mod tests {
         assert_eq!(found(&seen), one(Critical, "alarm", "m2"));
         let mut seen = cluster(3);
         for at in [1, 2] {
-            seen.members[at].state = Err("nobody listens; start it".into());
+            seen.members[at].state = Err("connection refused; start it".into());
         }
-        // They are out of reach, not gone, as long as the log answers.
+        // A successful Alarm RPC proves a quorum, so the members are only unreachable from this host.
         let is_told = |seen: &Examined, check| judge(seen).iter().any(|finding| finding.check == check);
         assert!(is_told(&seen, "reach") && !is_told(&seen, "quorum"), "{:?}", judge(&seen));
         seen.alarms = None;
         assert!(!is_told(&seen, "reach"));
         let findings = judge(&seen);
         assert_eq!((findings[0].check, findings[0].severity), ("quorum", Critical));
-        assert_eq!(findings[1].found, "http://h2:2379 does not answer: nobody listens");
+        assert_eq!(findings[1].found, "http://h2:2379 is unreachable: connection refused");
         assert_eq!(findings[1].cure, "start it");
         let mut seen = cluster(3);
         seen.members.iter_mut().for_each(|member| member.state.as_mut().unwrap().leader = 0);
@@ -693,7 +690,7 @@ mod tests {
         assert_eq!(with(999, -1), []);
         assert_eq!(with(1000, -1), one(Note, "compaction", ""));
         assert_eq!(with(100_000, 0), one(Warning, "compaction", ""));
-        // One compaction long ago is none.
+        // A compaction long ago does not suppress the finding.
         assert_eq!(with(100_004, 5), []);
         assert_eq!(with(100_005, 5), one(Note, "compaction", ""));
         assert_eq!(with(9_100_005, 9_000_006), []);

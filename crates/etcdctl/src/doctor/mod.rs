@@ -1,12 +1,11 @@
 //! `check doctor`: examines every member, and reports present and upcoming problems with their remedies.
 //!
 //! ```text
-//! gather: newest member list ─► Status, /metrics of each member ─► alarms; HashKV of all voters at one revision
-//! judge:  Examined (plain values) ─► findings, most severe first
-//! show:   text or JSON
+//! gather:   newest member list ─► Status, /metrics of each member ─► alarms; HashKV of all voters at one revision
+//! diagnose: Diagnostics (plain data) ─► findings, most severe first
+//! report:   text or JSON
 //! ```
-//! Member lists are read without a leader, so each may be stale; the newest one decides who is a member. A check that
-//! could not run is itself a finding.
+//! Member lists are read without consensus, so each may be stale. The newest one defines the membership. A check that could not run is itself a finding.
 
 mod gather;
 mod judge;
@@ -22,14 +21,14 @@ use api::pb::etcdserverpb as pb;
 use cobra::{Call, Exit, print};
 use std::time::Duration;
 
-/// What was seen of one member, or of an endpoint that is none's.
+/// Data collected from one member, or from an endpoint that belongs to no listed member.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Member {
-    /// 0: it is not known whose endpoint this is.
+    /// Member ID, or 0 if unknown.
     pub id: u64,
-    /// Empty: it never started.
+    /// Member name, or empty if the member has never started.
     pub name: String,
-    /// Where it was asked; empty: nobody says where it is.
+    /// The endpoint that was queried, or empty if the member has no client URL.
     pub endpoint: String,
     pub is_listed: bool,
     pub is_learner: bool,
@@ -53,7 +52,7 @@ impl Default for Member {
     }
 }
 
-/// Its answer to Status.
+/// A member's state, as reported by the Status RPC.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct State {
     pub cluster: u64,
@@ -73,11 +72,11 @@ pub struct State {
     pub downgrade: Option<String>,
     /// The members as this server knows them; empty if it did not list them.
     pub members: Vec<pb::Member>,
-    /// The quickest of some answers.
+    /// Lowest latency of several Status calls.
     pub round_trip: Duration,
 }
 
-/// Its answer to HashKV.
+/// A member's response to the HashKV RPC.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Hash {
     pub hash: u32,
@@ -85,35 +84,37 @@ pub struct Hash {
     pub compacted: i64,
 }
 
-/// What its web page and its certificate say.
+/// Data obtained by fetching a member's `/metrics`, including its clock and TLS certificate.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Web {
-    /// Its clock less ours, seconds; the page has whole seconds, so that up to one is no difference.
+    /// The member's clock minus the local clock, in seconds. The HTTP `Date` header has one-second resolution, so smaller offsets are not significant.
     pub clock_offset: Option<f64>,
-    /// Whole days that its certificate still counts; negative: it has ended.
+    /// Whole days until the member's certificate expires. Negative if it has expired.
     pub certificate_days: Option<i64>,
     pub cluster_version: Option<String>,
-    /// 99 of 100 syncs of the log, commits of the page store, round trips to peers took no longer; seconds, since its start.
+    /// p99 latency of WAL fsyncs since the member started, in seconds.
     pub wal_fsync: Option<f64>,
+    /// p99 latency of backend commits since the member started, in seconds.
     pub backend_commit: Option<f64>,
+    /// p99 peer round-trip time since the member started, in seconds.
     pub peer_round_trip: Option<f64>,
-    /// The page.
+    /// All metrics that the member returned.
     pub metrics: Metrics,
 }
 
-/// All that was seen.
+/// All data that `check doctor` collected from the cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Examined {
     pub members: Vec<Member>,
-    /// Whether a member said who the members are.
+    /// Whether any endpoint returned the member list.
     pub is_listed: bool,
-    /// Alarms: which, and the id of the member that raised it. They are asked for through the log; `None`: it did not answer.
+    /// Active alarms, as (type, ID of the member that raised it). `None` if the request, which needs consensus, failed.
     pub alarms: Option<Vec<(String, u64)>>,
     /// For each voter that did not return its hash, the reason.
     pub unhashed: Vec<String>,
 }
 
-/// How bad it is; the worst first.
+/// Severity of a finding, ordered from most to least severe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
     Critical,
@@ -121,30 +122,30 @@ pub enum Severity {
     Note,
 }
 
-/// Something that somebody should know.
+/// A problem or observation to report to the operator, with its remedy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     pub severity: Severity,
-    /// A word that scripts may look for.
+    /// Stable name of the check, for scripts to match on.
     pub check: &'static str,
-    /// Name or endpoint; empty: the cluster.
+    /// Name or endpoint of the affected member, or empty for a cluster-wide finding.
     pub member: String,
     pub found: String,
     pub cure: String,
 }
 
-/// `check doctor`.
+/// Runs `check doctor`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     if !call.args().is_empty() {
         return Err(Exit::arguments("check doctor command accepts no arguments"));
     }
     let ctl = Ctl::open_to_examine(call)?;
     if !matches!(ctl.display.format, Format::Simple | Format::Json) {
-        return Err(Exit::feature("check doctor prints in the formats simple and json only"));
+        return Err(Exit::feature("check doctor supports only the simple and json output formats"));
     }
     let examined = ctl.block_on_quietly(gather::examine(&ctl));
     let findings = judge::judge(&examined);
-    // Findings are hints already.
+    // The findings already include the hints.
     hints::silence();
     print(show::text(&examined, &findings, ctl.display.format == Format::Json))?;
     match findings.iter().any(|finding| finding.severity == Severity::Critical) {

@@ -1,9 +1,9 @@
-//! Findings for people and for programs.
+//! Formats the `check doctor` report as text or JSON.
 
 use super::{Examined, Finding, Member, Severity, State};
 use crate::output::Object;
 
-/// Both forms. Lines end with a newline.
+/// Renders the report as text or JSON, with a trailing newline.
 pub fn text(seen: &Examined, findings: &[Finding], as_json: bool) -> String {
     if as_json { json(seen, findings) + "\n" } else { lines(seen, findings) }
 }
@@ -21,12 +21,12 @@ fn lines(seen: &Examined, findings: &[Finding]) -> String {
             Severity::Note => "NOTE    ",
         };
         let who = if finding.member.is_empty() { String::new() } else { format!("{}: ", finding.member) };
-        out += &format!("{severity} {}: {who}{}\n         to do: {}\n", finding.check, finding.found, finding.cure);
+        out += &format!("{severity} {}: {who}{}\n         fix: {}\n", finding.check, finding.found, finding.cure);
     }
     let [critical, warnings, notes] =
         [Severity::Critical, Severity::Warning, Severity::Note].map(|severity| count(findings, severity));
     match findings.is_empty() {
-        true => out + "nothing found\n",
+        true => out + "no problems found\n",
         false => out + &format!("{critical} critical, {warnings} warnings, {notes} notes\n"),
     }
 }
@@ -36,7 +36,7 @@ fn head(seen: &Examined) -> String {
     for member in &seen.members {
         out += &match &member.state {
             Ok(state) => format!("{}\n", summary(member, state)),
-            Err(_) => format!("{} ({}) does not answer\n", member.shown(), member.endpoint),
+            Err(_) => format!("{} ({}) is unreachable\n", member.shown(), member.endpoint),
         };
     }
     out
@@ -62,7 +62,7 @@ fn summary(member: &Member, state: &State) -> String {
     )
 }
 
-/// `{"members":[…],"findings":[…],"critical":N,"warnings":N,"notes":N}`.
+/// Renders the report as `{"members":[…],"findings":[…],"critical":N,"warnings":N,"notes":N}`.
 fn json(seen: &Examined, findings: &[Finding]) -> String {
     let list = |items: Vec<String>| format!("[{}]", items.join(","));
     Object::default()
@@ -129,7 +129,7 @@ fn of_member(member: &Member) -> String {
             ("backendCommitP99Seconds", web.backend_commit),
             ("peerRoundTripP99Seconds", web.peer_round_trip),
         ] {
-            // JSON has no infinity: a value beyond all buckets is left out, and found.
+            // JSON has no infinity, so omit a latency above the highest bucket. It is still reported as a finding.
             if let Some(value) = value.filter(|value| value.is_finite()) {
                 object = object.number(name, value);
             }

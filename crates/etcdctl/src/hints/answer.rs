@@ -1,14 +1,14 @@
-//! Causes of a call: the server said no, or nothing.
+//! Hints for calls that the server rejected or that timed out.
 
 use super::{Asked, Found};
 use api::Error as E;
 use client::{Cause, Code};
 use std::time::SystemTime;
 
-/// What a server takes unless told otherwise (`--max-request-bytes`).
+/// The server's default `--max-request-bytes`.
 const REQUEST_BYTES_DEFAULT: u64 = 3 << 19;
 
-/// Whether the member's state tells more than its answer does.
+/// Returns whether the member's status is needed to explain this failure.
 pub fn asks_for_status(cause: &Cause) -> bool {
     match cause {
         Cause::NoAnswer => true,
@@ -21,7 +21,7 @@ fn is_leaderless(message: &str) -> bool {
     message == E::NoLeader.message() || message.starts_with(E::Timeout.message())
 }
 
-/// What was found, and what to type.
+/// Returns the cause and remedy for a rejected or timed-out call.
 pub fn hint(asked: &Asked, found: &Found) -> Option<String> {
     match &found.cause {
         Cause::Refusal { message, .. } if is_leaderless(message) => Some(leaderless(asked, found)),
@@ -60,17 +60,15 @@ fn slow_command(asked: &Asked, found: &Found) -> Option<String> {
     }
 }
 
-/// There was no answer in time, or none but that there is no leader.
+/// Returns the hint for a call that timed out or failed for lack of a leader.
 fn leaderless(asked: &Asked, found: &Found) -> String {
     let doctor = asked.line("check doctor");
     match &found.status {
         Some(status) if status.leader == 0 => format!(
-            "this member runs and knows no leader: more than half of the voters are down, or out of its reach; start them \
-             (type {doctor} to see which answer); if they are gone for good: etcdutl recover --help"
+            "this member is running but has no leader: a majority of the voters is down or unreachable; start them (run {doctor} to see which), or if they are permanently lost, see etcdutl recover --help"
         ),
         Some(status) => format!(
-            "this member runs and has a leader ({:x}), and did not answer within {}: it is busy, or a leader was being \
-             elected; type {doctor}, or a longer --command-timeout",
+            "this member has a leader ({:x}) but did not respond within {}: it is overloaded, or an election was in progress; run {doctor}, or raise --command-timeout",
             status.leader,
             go::format_duration(asked.timeout)
         ),
@@ -80,8 +78,7 @@ fn leaderless(asked: &Asked, found: &Found) -> String {
             go::format_duration(asked.timeout)
         ),
         None => format!(
-            "it took the connection and does not answer: a member that is stopped, or stands still; look at that process, \
-             or type another address: --endpoints=HOST:2379 ({doctor} asks all members)"
+            "the server accepted the connection but does not respond, so it may be suspended or hung; check the process, or use another member: --endpoints=HOST:2379 ({doctor} checks all members)"
         ),
     }
 }
@@ -93,8 +90,7 @@ fn refusal(asked: &Asked, found: &Found, code: Code, message: &str, request_byte
     }
     if is(E::RequestTooLarge) {
         return Some(format!(
-            "the request has {request_bytes} bytes, and the server takes --max-request-bytes ({REQUEST_BYTES_DEFAULT} unless \
-             told otherwise); store less in one value, or start all members with more"
+            "the request has {request_bytes} bytes, which exceeds the server's --max-request-bytes (default {REQUEST_BYTES_DEFAULT}); store less in one value, or raise that flag on all members"
         ));
     }
     if let Some(hint) = of_sizes(code, message, request_bytes) {
@@ -106,31 +102,29 @@ fn refusal(asked: &Asked, found: &Found, code: Code, message: &str, request_byte
     if is(E::NotSupportedForLearner) {
         let lines = asked.line("endpoint status -w table");
         return Some(format!(
-            "this member is a learner, which answers `get --consistency=s` and `endpoint status` only; type the address of a \
-             voter, or promote it ({lines} tells which are learners)"
+            "this member is a learner, which serves only `get --consistency=s` and `endpoint status`; use a voter's endpoint, or promote the learner ({lines} shows which members are learners)"
         ));
     }
     if is(E::Unhealthy) || is(E::MemberNotEnoughStarted) {
         let doctor = asked.line("check doctor");
         return Some(format!(
-            "start the members that are down first (type {doctor}); after a start wait for 5 seconds"
+            "start the members that are down first (run {doctor}); wait 5 seconds after a member starts, then retry"
         ));
     }
     if is(E::Corrupt) {
-        return Some(format!("members hold different data; type {}", asked.line("check doctor")));
+        return Some(format!("members hold different data; run {}", asked.line("check doctor")));
     }
     if code == Code::Unimplemented && message.starts_with("unknown method") {
         let status = asked.line("endpoint status");
         return Some(format!("this server's etcd version does not support the request; {status} shows its version"));
     }
     is_no_etcd(code, message).then(|| {
-        "a server of HTTP/2 that has no such call: no etcd, or one older than 3.0; type the address of an etcd member's \
-         --listen-client-urls"
+        "this HTTP/2 server does not serve the etcd v3 API; use an address from the --listen-client-urls of etcd 3.0 or later"
             .to_owned()
     })
 }
 
-/// tonic tells so of an answer without gRPC's trailers.
+/// Returns whether the error suggests that the server is not etcd. tonic reports "mapped from HTTP status code" for a response without gRPC trailers.
 fn is_no_etcd(code: Code, message: &str) -> bool {
     let is_ours = E::TABLE.iter().any(|row| row.message() == message);
     code == Code::Unimplemented || !is_ours && message.contains("mapped from HTTP status code")
@@ -141,7 +135,7 @@ fn full(asked: &Asked, found: &Found) -> String {
         [super::compaction(&asked.typed), asked.line("defrag --cluster"), asked.line("alarm disarm")].join(" ; ");
     let Some(status) = &found.status else {
         return format!(
-            "the database has reached --quota-backend-bytes; delete keys that nobody needs, then type: {lines}"
+            "the database has reached --quota-backend-bytes; delete unneeded keys, then run: {lines}"
         );
     };
     let size = |bytes: i64| go::bytes_text(u64::try_from(bytes).unwrap_or(0));
@@ -155,8 +149,7 @@ fn full(asked: &Asked, found: &Found) -> String {
         );
     }
     format!(
-        "the database is full: {} of {} (--quota-backend-bytes), {} of them in use; delete keys that nobody needs, then \
-         type: {lines}",
+        "the database is full: {} of {} (--quota-backend-bytes), with {} in use; delete unneeded keys, then run: {lines}",
         size(status.db_size),
         size(status.db_size_quota),
         size(status.db_size_in_use)
@@ -174,8 +167,7 @@ fn of_sizes(code: Code, message: &str, request_bytes: u64) -> Option<String> {
     };
     if let Some((size, max)) = message.strip_prefix("trying to send message larger than max (").and_then(sizes) {
         return Some(format!(
-            "the request has {size} bytes, and this client sends {max} (--max-request-bytes); type --max-request-bytes={size}, \
-             and start the servers with as much, if they take less"
+            "the request has {size} bytes, but the client's send limit is {max}; pass --max-request-bytes={size}, and raise that flag on the servers too if their limit is lower"
         ));
     }
     let (size, max) = message.strip_prefix("grpc: received message larger than max (").and_then(sizes)?;
@@ -187,12 +179,11 @@ fn of_sizes(code: Code, message: &str, request_bytes: u64) -> Option<String> {
         ));
     }
     Some(format!(
-        "the answer has {size} bytes, and this client takes {max} (--max-recv-bytes); type --max-recv-bytes={size}, or read \
-         less at once (--limit, --stream)"
+        "the response has {size} bytes, but the client's receive limit is {max}; pass --max-recv-bytes={size}, or read less at once (--limit, --stream)"
     ))
 }
 
-/// Users, tokens and permissions.
+/// Returns the hint for an authentication or permission error.
 fn of_users(asked: &Asked, message: &str) -> Option<String> {
     let is = |row: E| message == row.message();
     if is(E::PermissionDenied) {
@@ -200,23 +191,20 @@ fn of_users(asked: &Asked, message: &str) -> Option<String> {
     }
     if is(E::UserEmpty) {
         return Some(match asked.lacks_password {
-            true => "authentication is on, and --user came without a password; type --user=NAME:PASSWORD, or --password, or \
-                     the password when it is asked for"
+            true => "authentication is enabled, but --user has no password; pass --user=NAME:PASSWORD or --password, or enter the password at the prompt"
                 .into(),
-            false => "authentication is on; type --user=NAME (the password is asked for), or --cert and --key of a user's \
-                      certificate"
+            false => "authentication is enabled; pass --user=NAME (prompts for the password), or a user's client certificate with --cert and --key"
                 .into(),
         });
     }
     if is(E::AuthFailed) {
         let who = asked.config.user.as_ref().map_or("the user".to_owned(), |(name, _)| go::quote(name));
         return Some(format!(
-            "there is no user {who}, or the password is another; type --user=NAME:PASSWORD (root sets a new one: etcdctl \
-             --user=root user passwd NAME)"
+            "{who} does not exist, or the password is wrong; check --user=NAME:PASSWORD (root can reset the password: etcdctl --user=root user passwd NAME)"
         ));
     }
     if is(E::InvalidAuthToken) || is(E::AuthOldRevision) {
-        return Some(format!("{}; type --auth-jwt-token with a new one, or --user=NAME", token(asked)));
+        return Some(format!("{}; pass a new --auth-jwt-token, or --user=NAME", token(asked)));
     }
     None
 }
@@ -234,30 +222,29 @@ fn not_permitted(asked: &Asked) -> String {
         );
     }
     let Some(key) = &asked.key else {
-        return format!("{user} lacks the role root, which `etcdctl {}` takes; type --user=root", asked.command);
+        return format!("{user} lacks the root role, which `etcdctl {}` requires; pass --user=root", asked.command);
     };
     let verb = if matches!(asked.command.as_str(), "get" | "watch") { "read" } else { "write" };
     let (shown, user_word) = (go::quote(key), name.unwrap_or("USER"));
     format!(
-        "no role of {user} may {verb} {shown} (and all of a range, if one was asked for); root types: etcdctl --user=root \
-         user get {user_word} --detail ; etcdctl --user=root role grant-permission ROLE {verb} {shown}"
+        "no role of {user} may {verb} {shown} (or the whole range, if one was given); to inspect and grant permissions, run: etcdctl --user=root user get {user_word} --detail ; etcdctl --user=root role grant-permission ROLE {verb} {shown}"
     )
 }
 
-/// Of a JWT, when it ended: no secret.
+/// Explains why the token was rejected. Reveals only a JWT's expiry time, which is not secret.
 fn token(asked: &Asked) -> String {
     let end = asked.config.token.as_deref().and_then(end_of_jwt);
     match end {
-        Some(end) if end < SystemTime::now() => format!("the token ended at {}", tls::time(end)),
+        Some(end) if end < SystemTime::now() => format!("the token expired at {}", tls::time(end)),
         Some(end) => format!(
-            "the server does not take the token (it counts up to {}): another key signed it, or users and roles changed since",
+            "the server rejected the token (valid until {}): it was signed with another key, or users or roles have changed since it was issued",
             tls::time(end)
         ),
-        None => "the server does not take the token: it ended, it was revoked, or it is another cluster's".into(),
+        None => "the server rejected the token: it has expired, was revoked, or belongs to another cluster".into(),
     }
 }
 
-/// The claim `exp` of a token that its user typed.
+/// Returns the `exp` claim of a user-supplied JWT, without verifying the signature.
 pub(super) fn end_of_jwt(token: &str) -> Option<SystemTime> {
     use base64::Engine as _;
     const ENGINE: base64::engine::GeneralPurpose = base64::engine::general_purpose::URL_SAFE_NO_PAD;

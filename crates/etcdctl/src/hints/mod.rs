@@ -1,7 +1,7 @@
 //! Hints for failed commands: one line on standard error for each endpoint that failed, with the cause and the remedy.
 //!
 //! ```text
-//! hint: https://127.0.0.1:2379: this server speaks plain text, not TLS; type: --endpoints=http://127.0.0.1:2379
+//! hint: https://127.0.0.1:2379: the server does not use TLS; use --endpoints=http://127.0.0.1:2379
 //! ```
 //! The client records the last failure of each endpoint ([`client::Failures`]). If that does not identify the remedy (the
 //! connection was closed silently, or the call timed out), the endpoint is probed for at most [`QUESTION_TIME`]. Commands
@@ -20,9 +20,9 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-/// How long an endpoint is asked what it is, all endpoints at once.
+/// Timeout for probing a failed endpoint. All endpoints are probed concurrently.
 const QUESTION_TIME: Duration = Duration::from_secs(2);
-/// Global flags that a line to be typed repeats: where the cluster is, how it is spoken to, and who asks.
+/// Global flags that are repeated in suggested commands: endpoints, TLS settings and user.
 const REPEATED: [&str; 10] = [
     "endpoints",
     "discovery-srv",
@@ -35,38 +35,37 @@ const REPEATED: [&str; 10] = [
     "key",
     "user",
 ];
-/// Letters of a word of the command line that are repeated.
+/// Maximum number of characters of a key that a hint quotes.
 const WORD_MAX: usize = 80;
 
-/// What was asked, and how: all that a hint needs to know.
+/// The command and client settings from which hints are generated.
 #[derive(Clone, Debug, Default)]
 pub struct Asked {
-    /// What stands before the names of flags: `dest-` for the destination of a mirror.
+    /// Prefix of this client's flag names: `dest-` for a mirror's destination, otherwise empty.
     pub prefix: &'static str,
-    /// How the client was set up.
+    /// The client's configuration.
     pub config: Config,
-    /// The command's words: `member add`.
+    /// The subcommand, such as `member add`.
     pub command: String,
-    /// Its first argument, where that is a key.
+    /// The command's first argument, if it is a key.
     pub key: Option<String>,
-    /// The global flags that were typed, as they are typed again.
+    /// Connection flags from the command line, formatted for use in suggested commands.
     pub typed: String,
-    /// How long the command might take.
+    /// The command timeout.
     pub timeout: Duration,
-    /// `--user` was given, and no password came with it or was typed.
+    /// Whether `--user` was given without a password.
     pub lacks_password: bool,
 }
 
-/// The clients of this process: one, and a mirror's second.
+/// Hint contexts of the process's clients: normally one, and two for `make-mirror`.
 static ALL_ASKED: Mutex<Vec<Asked>> = Mutex::new(Vec::new());
 
-/// Remembers how a client is set up, for the case that it fails.
+/// Registers a client so that hints can be printed if it fails.
 pub fn remember(asked: Asked) {
     ALL_ASKED.lock().unwrap_or_else(PoisonError::into_inner).push(asked);
 }
 
-/// The global flags that were typed, to be typed again: without passwords, and not those of the environment. `prefix` stands
-/// before the names that were typed.
+/// Formats the connection flags from the command line for use in suggested commands, without passwords or values from the environment. Reads the flags that start with `prefix` and prints them without it.
 pub fn typed(given: &Parsed, prefix: &str) -> String {
     let flag = |name: &str| {
         let typed = format!("{prefix}{name}");
@@ -82,7 +81,7 @@ pub fn typed(given: &Parsed, prefix: &str) -> String {
     REPEATED.into_iter().filter_map(flag).collect()
 }
 
-/// The command's words, and its key where it has one.
+/// Returns the subcommand's name and its key argument, if it has one.
 pub fn command(call: &Call) -> (String, Option<String>) {
     const OF_KEYS: [&str; 4] = ["get", "put", "del", "watch"];
     let words: Vec<&str> = call.path.iter().skip(1).map(|command| command.name()).collect();
@@ -92,7 +91,7 @@ pub fn command(call: &Call) -> (String, Option<String>) {
     (command, key.map(short))
 }
 
-/// What was printed: once is enough.
+/// Hints that were already printed, so that each is printed only once.
 static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
 fn tell(hints: Vec<String>) {
@@ -105,7 +104,7 @@ fn tell(hints: Vec<String>) {
     }
 }
 
-/// Prints what is known of the endpoints that are of no use at present, while a command waits that has no limit.
+/// Prints hints for the endpoints that are currently failing, while a command without a timeout keeps waiting.
 pub async fn print_meanwhile() {
     if !cobra::advice::is_wanted() {
         return;
@@ -119,14 +118,14 @@ fn failures_of(all: Vec<Asked>) -> Vec<(Asked, Failure)> {
     all.into_iter().flat_map(failed).collect()
 }
 
-/// Prints what is known of the endpoints where this process' calls failed.
+/// Prints hints for the endpoints where this process's calls failed.
 pub fn print() {
     let all = std::mem::take(&mut *ALL_ASKED.lock().unwrap_or_else(PoisonError::into_inner));
     let failures = failures_of(all);
     if failures.is_empty() || !cobra::advice::is_wanted() {
         return;
     }
-    // Without threads and time there is nothing more to find out; what is known is told.
+    // If no runtime can be created, skip the probes and use the recorded causes.
     let hints = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(asked_once_more(failures)),
         Err(_) => failures.into_iter().filter_map(|(asked, failure)| as_known(&asked, failure)).collect(),
@@ -134,7 +133,7 @@ pub fn print() {
     tell(hints);
 }
 
-/// A hint for each failure, in their order; all endpoints are asked at once.
+/// Probes all failed endpoints concurrently and returns their hints in the order of `failures`.
 async fn asked_once_more(failures: Vec<(Asked, Failure)>) -> Vec<String> {
     let asking: Vec<_> = failures
         .into_iter()
@@ -147,7 +146,7 @@ async fn asked_once_more(failures: Vec<(Asked, Failure)>) -> Vec<String> {
         .collect();
     let mut hints = Vec::new();
     for asking in asking {
-        // A question that panicked has no answer; there are no others to end it.
+        // The tasks are never aborted, so a join error is a panic. Skip that hint.
         hints.extend(asking.await.ok().flatten());
     }
     hints
@@ -158,10 +157,10 @@ fn as_known(asked: &Asked, failure: Failure) -> Option<String> {
     hint(asked, &failure.endpoint, &found).map(|hint| format!("{}: {hint}", failure.endpoint))
 }
 
-/// What is known of an endpoint that did not answer, as a hint has it.
+/// Explains why `endpoint` failed, in the form `cause; remedy`.
 pub async fn explain(asked: &Asked, endpoint: &str) -> String {
     let failure = asked.config.failures.list().into_iter().find(|failure| failure.endpoint == endpoint);
-    let Some(failure) = failure else { return "there was no answer in time; look at that process".to_owned() };
+    let Some(failure) = failure else { return "request timed out; check the etcd process".to_owned() };
     let found = Found::of(asked, &failure).await;
     hint(asked, endpoint, &found).unwrap_or_else(|| match &found.cause {
         Cause::Refusal { message, .. } => format!("{message}; see docs/errors.md"),
@@ -169,11 +168,11 @@ pub async fn explain(asked: &Asked, endpoint: &str) -> String {
     })
 }
 
-/// The line that takes the history away, with the global flags that were typed. It asks for the revision itself: people delete
-/// keys first, and one from before that would keep them all. Nobody would see that the command inside asks for a password, so that
-/// this has to stand there.
+/// Returns a shell command that compacts to the current revision, with the user's connection flags.
+///
+/// The command looks up the revision when it runs, because users delete keys first and an earlier revision would retain them. The inner command has a password placeholder, because its password prompt would not be visible.
 pub fn compaction(typed: &str) -> String {
-    // The user is the last of the flags that are repeated.
+    // `--user` is the last connection flag, so the password can be appended.
     let password = if typed.contains(" --user=") { ":PASSWORD" } else { "" };
     format!(
         "etcdctl{typed} compaction $(etcdctl{typed}{password} endpoint status -w json | grep -o '\"revision\":[0-9]*' | \
@@ -181,12 +180,12 @@ pub fn compaction(typed: &str) -> String {
     )
 }
 
-/// Forgets everything: somebody has told it already.
+/// Suppresses the hints, for commands that have already reported their failures.
 pub fn silence() {
     ALL_ASKED.lock().unwrap_or_else(PoisonError::into_inner).clear();
 }
 
-/// A cause, and what the endpoint said when it was asked once more.
+/// A failure cause, refined by probing the endpoint.
 #[derive(Clone, Debug)]
 pub struct Found {
     pub cause: Cause,
@@ -216,7 +215,7 @@ impl Found {
     }
 }
 
-/// The cause, where the server speaks otherwise than it was spoken to.
+/// Returns a more specific cause if the server's protocol differs from the one that the client used.
 fn settled(cause: &Cause, speaks: Speaks, with_tls: bool) -> Cause {
     match (speaks, with_tls) {
         (Speaks::Http1, _) => Cause::SpeaksHttp1,
@@ -243,7 +242,7 @@ async fn status(asked: &Asked, endpoint: &str, authenticated: bool) -> Result<pb
     tokio::time::timeout(QUESTION_TIME, request).await.unwrap_or(Err(client::Error::DeadlineExceeded))
 }
 
-/// The line about an endpoint; `None`: etcd's own says all.
+/// Returns the hint for an endpoint, or `None` if etcd's error message is sufficient.
 fn hint(asked: &Asked, endpoint: &str, found: &Found) -> Option<String> {
     match &found.cause {
         Cause::NoAnswer | Cause::Refusal { .. } => answer::hint(asked, found),
@@ -252,12 +251,12 @@ fn hint(asked: &Asked, endpoint: &str, found: &Found) -> Option<String> {
 }
 
 impl Asked {
-    /// A line to be typed, with the flags that were given.
+    /// Formats a suggested etcdctl command with the user's connection flags.
     pub fn line(&self, words: &str) -> String {
         format!("etcdctl{} {words}", self.typed)
     }
 
-    /// Whether connections begin with TLS.
+    /// Returns whether the client connects with TLS.
     pub fn speaks_tls(&self) -> bool {
         match self.config.endpoints.first().map_or(Demand::Either, |endpoint| Demand::of(endpoint)) {
             Demand::Plain => false,
@@ -284,7 +283,7 @@ mod tests {
         let words = "--user=u:secret --password=secret --endpoints=a,b --insecure-skip-tls-verify --hex --dest-user=d:secret \
                      --dest-cacert=ca";
         let words: Vec<OsString> = words.split(' ').map(OsString::from).collect();
-        let given = parse(&flags, &words).expect("all of them are known");
+        let given = parse(&flags, &words).expect("flags are valid");
         assert_eq!(typed(&given, ""), " --endpoints=a,b --insecure-skip-tls-verify=true --user=u");
         assert_eq!(typed(&given, "dest-"), " --cacert=ca --user=d");
     }

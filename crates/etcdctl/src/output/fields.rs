@@ -1,4 +1,4 @@
-//! The `fields` format: `"Name" : value`, one a line.
+//! The `fields` output format: one `"Name" : value` pair per line.
 
 use super::{Answer, alarm_name, event_type};
 use api::pb::etcdserverpb as pb;
@@ -7,13 +7,13 @@ use api::pb::mvccpb::KeyValue;
 use pb::response_op::Response as Done;
 use std::fmt::Display;
 
-/// Lines under construction.
+/// Builder for output in the `fields` format.
 struct Lines {
     text: String,
     hex: bool,
 }
 
-/// The whole text; `None` where this answer has no such format.
+/// Renders a result in the `fields` format, or returns `None` if the command does not support it.
 pub fn text(answer: Answer<'_>, hex: bool) -> Option<String> {
     let mut out = Lines { text: String::new(), hex };
     match answer {
@@ -86,7 +86,7 @@ pub fn text(answer: Answer<'_>, hex: bool) -> Option<String> {
         Answer::Role(_, r) => {
             out.header(&r.header);
             for perm in &r.perm {
-                // Two blanks, as Go prints them.
+                // Go prints two spaces here.
                 out.line("PermType", format!(" {}", perm.perm_type().as_str_name()));
                 out.line("Key", go::quote(&perm.key));
                 out.line("RangeEnd", go::quote(&perm.range_end));
@@ -127,7 +127,7 @@ impl Lines {
         let header = header.unwrap_or_default();
         self.id("ClusterID", header.cluster_id);
         self.id("MemberID", header.member_id);
-        // Answers about members carry no revision.
+        // Membership responses have no revision.
         if header.revision > 0 {
             self.line("Revision", header.revision);
         }

@@ -1,4 +1,4 @@
-//! The `json` format: one line an answer, as Go's encoding/json writes the protobuf structs.
+//! The `json` output format: one line per response, as Go's `encoding/json` encodes the protobuf structs.
 
 use super::{Answer, Health};
 use api::pb::authpb::Permission;
@@ -7,14 +7,14 @@ use api::pb::mvccpb::{Event, KeyValue};
 
 use pb::response_op::Response as Done;
 
-/// A JSON object under construction, fields in the order they are added.
+/// Builder for a JSON object that keeps fields in insertion order.
 #[derive(Debug, Default)]
 pub struct Object {
     text: String,
 }
 
 impl Object {
-    /// Adds a field whose value is JSON already.
+    /// Adds a field whose value is already JSON-encoded.
     pub fn raw(mut self, name: &str, json: &str) -> Object {
         if !self.text.is_empty() {
             self.text.push(',');
@@ -23,17 +23,17 @@ impl Object {
         self
     }
 
-    /// Adds a number.
+    /// Adds a numeric field.
     pub fn number(self, name: &str, n: impl ToString) -> Object {
         self.raw(name, &n.to_string())
     }
 
-    /// Adds a text.
+    /// Adds a string field.
     pub fn text(self, name: &str, text: &str) -> Object {
         self.raw(name, &go::json_string(text))
     }
 
-    /// Adds a number unless it is zero.
+    /// Adds a numeric field unless it is zero, like Go's `omitempty`.
     fn some(self, name: &str, n: impl ToString + Default + PartialEq + Copy) -> Object {
         if n == Default::default() { self } else { self.number(name, n) }
     }
@@ -61,7 +61,7 @@ impl Object {
         }
     }
 
-    /// The object's text.
+    /// Returns the encoded object.
     pub fn finish(self) -> String {
         format!("{{{}}}", self.text)
     }
@@ -75,7 +75,7 @@ fn list(items: Vec<String>) -> String {
     format!("[{}]", items.join(","))
 }
 
-/// Standard base64 with padding, in quotes.
+/// Encodes bytes as a JSON string in padded standard base64.
 fn base64(bytes: &[u8]) -> String {
     const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
     let mut out = String::from("\"");
@@ -90,7 +90,7 @@ fn base64(bytes: &[u8]) -> String {
     out
 }
 
-/// One line, without its end.
+/// Renders a result as one line of JSON, without a trailing newline.
 pub fn text(answer: Answer<'_>, hex: bool) -> String {
     let object = Object::default();
     match answer {
@@ -158,7 +158,7 @@ fn headed(h: &Option<pb::ResponseHeader>) -> impl FnOnce(Object) -> Object {
     move |object| object.some_object("header", header)
 }
 
-/// The header's fields in the object itself: lease answers have that shape.
+/// Adds the header's fields directly to the object, as in Go's lease responses.
 fn flat(h: &Option<pb::ResponseHeader>) -> impl FnOnce(Object) -> Object {
     let h = h.unwrap_or_default();
     move |object| {

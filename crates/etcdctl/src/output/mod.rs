@@ -1,7 +1,6 @@
-//! Answers, printed in one of etcdctl's formats.
+//! Prints responses in etcdctl's output formats.
 //!
-//! A format that a command can't print fails with code 4 after the request was done, as in Go: only an unknown name is
-//! refused before.
+//! As in Go, a format that a command does not support fails with exit code 4 after the request has been executed. Only an unknown format name is rejected beforehand.
 
 mod fields;
 mod json;
@@ -24,12 +23,12 @@ pub enum Format {
     Table,
 }
 
-/// How answers are printed.
+/// Prints responses according to the output flags.
 #[derive(Clone, Copy, Debug)]
 pub struct Display {
     pub format: Format,
     pub hex: bool,
-    /// `get --print-value-only`.
+    /// Whether to omit keys (`get --print-value-only`).
     pub value_only: bool,
 }
 
@@ -42,7 +41,7 @@ pub struct Health {
     pub error: String,
 }
 
-/// An answer of any command that prints in formats.
+/// The result of a command, to be printed in the selected format.
 #[derive(Clone, Copy, Debug)]
 pub enum Answer<'a> {
     Get(&'a pb::RangeResponse),
@@ -71,15 +70,15 @@ pub enum Answer<'a> {
     Users(&'a pb::AuthUserListResponse),
     Role(&'a str, &'a pb::AuthRoleGetResponse),
     Roles(&'a pb::AuthRoleListResponse),
-    /// A change of users or roles: what `simple` says of it, and the header, which is all there is.
+    /// A user or role change: the message for the `simple` format, and the header, which is the response's only field.
     Done(&'a str, Option<pb::ResponseHeader>),
 }
 
 impl Display {
-    /// From `--write-out` and `--hex`.
+    /// Creates a printer from `--write-out` and `--hex`.
     ///
     /// # Errors
-    /// An unknown format: code 4.
+    /// Exits with code 4 for an unknown format.
     pub fn from_flags(given: &Parsed) -> Result<Display, Exit> {
         let format = match given.text("write-out") {
             "simple" => Format::Simple,
@@ -92,10 +91,10 @@ impl Display {
         Ok(Display { format, hex: given.is_true("hex"), value_only: false })
     }
 
-    /// Prints an answer to standard output.
+    /// Prints a command's result to standard output.
     ///
     /// # Errors
-    /// A format that this command does not have: code 4. Standard output can't be written.
+    /// Exits with code 4 if the command does not support the format. Also fails if standard output cannot be written.
     pub fn show(&self, answer: Answer<'_>) -> Result<(), Exit> {
         let bytes = match self.format {
             Format::Simple => simple::text(answer, self),
@@ -142,7 +141,7 @@ fn protobuf(answer: Answer<'_>) -> Result<Vec<u8>, Exit> {
         Answer::Users(r) => r.encode_to_vec(),
         Answer::Role(_, r) => r.encode_to_vec(),
         Answer::Roles(r) => r.encode_to_vec(),
-        // All of these messages look alike.
+        // All header-only responses have the same encoding.
         Answer::Done(_, header) => pb::AuthUserAddResponse { header }.encode_to_vec(),
         Answer::Health(_) | Answer::Status(_) | Answer::HashKv(_) => return Err(unsupported("protobuf")),
     })
@@ -186,7 +185,7 @@ fn health_row(h: &Health) -> Vec<String> {
     vec![h.endpoint.clone(), h.healthy.to_string(), go::format_duration(h.took), h.error.clone()]
 }
 
-/// `PUT` or `DELETE`.
+/// Returns the event's type as `PUT` or `DELETE`.
 pub(crate) fn event_type(event: &api::pb::mvccpb::Event) -> &'static str {
     match event.r#type() {
         api::pb::mvccpb::event::EventType::Put => "PUT",
@@ -194,7 +193,7 @@ pub(crate) fn event_type(event: &api::pb::mvccpb::Event) -> &'static str {
     }
 }
 
-/// The alarm's name.
+/// Returns the name of an alarm type, or its number if it is unknown.
 pub(crate) fn alarm_name(alarm: i32) -> String {
     match pb::AlarmType::try_from(alarm) {
         Ok(alarm) => alarm.as_str_name().to_owned(),

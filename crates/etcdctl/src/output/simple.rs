@@ -1,4 +1,4 @@
-//! The `simple` format: made for eyes and for `cut`.
+//! The `simple` output format, meant for people and for tools such as `cut`.
 
 use super::{Answer, Display, Health, alarm_name, event_type};
 use api::pb::authpb::{Permission, permission::Type};
@@ -8,7 +8,7 @@ use client::prefix_end;
 
 use pb::response_op::Response as Done;
 
-/// The whole text of an answer. Keys and values are bytes, not text.
+/// Renders a result in the `simple` format. Returns bytes, because keys and values need not be UTF-8.
 pub fn text(answer: Answer<'_>, display: &Display) -> Vec<u8> {
     let mut out = Vec::new();
     match answer {
@@ -127,7 +127,7 @@ fn lines(answer: Answer<'_>) -> String {
     }
 }
 
-/// What a role may read, then what it may write. Keys are bytes, not text.
+/// Writes a role's read permissions, then its write permissions. Keys are written as raw bytes.
 fn role(out: &mut Vec<u8>, name: &str, r: &pb::AuthRoleGetResponse) {
     out.extend_from_slice(format!("Role {name}\n").as_bytes());
     for (head, other) in [("KV Read:\n", Type::Write), ("KV Write:\n", Type::Read)] {
@@ -169,7 +169,7 @@ fn time_to_live(r: &pb::LeaseTimeToLiveResponse, keys: bool) -> String {
     text + "\n"
 }
 
-/// A member as a row: id, state, name, peer URLs, client URLs, learner.
+/// Formats a member as a row: ID, status, name, peer URLs, client URLs and learner flag.
 pub fn member_row(m: &pb::Member) -> Vec<String> {
     let state = if m.name.is_empty() { "unstarted" } else { "started" };
     vec![
@@ -182,7 +182,7 @@ pub fn member_row(m: &pb::Member) -> Vec<String> {
     ]
 }
 
-/// An endpoint's status as a row of 16 columns.
+/// Formats an endpoint's status as a row of 16 columns.
 pub fn status_row((endpoint, s): &(String, pb::StatusResponse)) -> Vec<String> {
     let member = s.header.as_ref().map_or(0, |h| h.member_id);
     let size = |n: i64| go::bytes_text(u64::try_from(n).unwrap_or(0));
@@ -211,7 +211,7 @@ pub fn status_row((endpoint, s): &(String, pb::StatusResponse)) -> Vec<String> {
     ]
 }
 
-/// An endpoint's hash as a row.
+/// Formats an endpoint's HashKV response as a row.
 pub fn hash_row((endpoint, h): &(String, pb::HashKvResponse)) -> Vec<String> {
     vec![endpoint.clone(), h.hash.to_string(), h.hash_revision.to_string()]
 }

@@ -1,4 +1,4 @@
-//! `bench`: how fast the backend writes and reads keys.
+//! The `bbolt bench` command, which measures the backend's write and read throughput.
 
 use super::print;
 use crate::file;
@@ -11,33 +11,33 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 const BUCKET: &[u8] = b"bench";
-/// Reads go on for so long at least.
+/// Minimum duration of the read benchmark.
 const READING: Duration = Duration::from_secs(1);
-/// Keys begin with a number of so many bytes.
+/// Size of the number at the start of each key, in bytes.
 const NUMBER_BYTES: usize = 4;
 
-/// Flags of `bench`, bbolt's.
+/// Flags of `bench`, matching bbolt's.
 pub const FLAGS: &[Flag] = &[
     Flag::new("profile-mode", Kind::Text, "rw", "has no effect: no profiles are written"),
     Flag::new("write-mode", Kind::Text, "seq", "order of written keys: seq or rnd"),
     Flag::new("read-mode", Kind::Text, "seq", "order of read keys: seq or rnd"),
-    Flag::new("count", Kind::Int, "1000", "keys to write"),
-    Flag::new("batch-size", Kind::Int, "0", "keys in one transaction (default: all)"),
-    Flag::new("key-size", Kind::Int, "8", "bytes of a key"),
-    Flag::new("value-size", Kind::Int, "32", "bytes of a value"),
-    Flag::new("cpuprofile", Kind::Text, "", "refused: run the command under perf"),
-    Flag::new("memprofile", Kind::Text, "", "refused: run the command under heaptrack"),
-    Flag::new("blockprofile", Kind::Text, "", "refused: run the command under perf"),
-    Flag::new("fill-percent", Kind::Float, "0.5", "how full pages become that are split: 0.5 or 0.9"),
-    Flag::switch("no-sync", "do not wait for the disk"),
-    Flag::switch("work", "keep the file and print its name"),
-    Flag::new("path", Kind::Text, "", "file to make (default: a temporary one)"),
-    Flag::switch("gobench-output", "print as Go's benchmarks do"),
-    Flag::new("page-size", Kind::Int, "4096", "bytes of a page"),
-    Flag::new("initial-mmap-size", Kind::Int, "0", "has no effect: files are not mapped"),
+    Flag::new("count", Kind::Int, "1000", "number of keys to write"),
+    Flag::new("batch-size", Kind::Int, "0", "number of keys per transaction (default: all)"),
+    Flag::new("key-size", Kind::Int, "8", "key size in bytes"),
+    Flag::new("value-size", Kind::Int, "32", "value size in bytes"),
+    Flag::new("cpuprofile", Kind::Text, "", "not supported: run the command under perf"),
+    Flag::new("memprofile", Kind::Text, "", "not supported: run the command under heaptrack"),
+    Flag::new("blockprofile", Kind::Text, "", "not supported: run the command under perf"),
+    Flag::new("fill-percent", Kind::Float, "0.5", "fill ratio of split pages: 0.5 or 0.9"),
+    Flag::switch("no-sync", "skip fsync after each commit"),
+    Flag::switch("work", "keep the database file and print its path"),
+    Flag::new("path", Kind::Text, "", "path of the database file (default: a temporary file)"),
+    Flag::switch("gobench-output", "print results in Go's benchmark format"),
+    Flag::new("page-size", Kind::Int, "4096", "Set page size in bytes."),
+    Flag::new("initial-mmap-size", Kind::Int, "0", "has no effect: the database is not memory-mapped"),
 ];
 
-/// Which keys come after one another.
+/// Order in which the benchmark accesses keys.
 #[derive(Clone, Copy, PartialEq)]
 enum Order {
     Ascending,
@@ -55,13 +55,13 @@ struct Plan {
     page_bytes: u32,
 }
 
-/// What was measured.
+/// Operation count and duration of one benchmark phase.
 struct Measured {
     operations: u64,
     took: Duration,
 }
 
-/// `bench`.
+/// Runs `bench`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     let plan = Plan::from_flags(&call.given)?;
     let path = match call.given.text("path") {
@@ -75,7 +75,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     }
     let outcome = measure(&plan, &path, call.given.is_true("no-sync"));
     if !keeps {
-        // It is of no use to anybody; where it can't be removed, the measurement still counts.
+        // A failure to remove the scratch file does not invalidate the results.
         let _ = std::fs::remove_file(&path);
     }
     let (writes, reads) = outcome.map_err(file::failed)?;
@@ -89,7 +89,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
 fn temporary_path() -> Result<PathBuf, Exit> {
     let path = std::env::temp_dir().join(format!("bolt-bench-{}", std::process::id()));
     match path.exists() {
-        true => Err(Exit::error(format!("{} exists: give the name of a new file", path.display()))),
+        true => Err(Exit::error(format!("{} already exists; pass a new file with --path", path.display()))),
         false => Ok(path),
     }
 }
@@ -100,10 +100,10 @@ impl Plan {
         if let Some(flag) =
             ["cpuprofile", "memprofile", "blockprofile"].iter().find(|flag| !given.text(flag).is_empty())
         {
-            return refused(format!("--{flag}: no profiles are written here: run the command under perf or heaptrack"));
+            return refused(format!("--{flag}: profiling is not supported; run the command under perf or heaptrack"));
         }
         let number = |flag: &str, least: i64| match given.int(flag) {
-            n if n < least => Err(Exit::error(format!("--{flag} is {n}: it must be {least} at least"))),
+            n if n < least => Err(Exit::error(format!("--{flag} is {n}: it must be at least {least}"))),
             n => Ok(n.unsigned_abs()),
         };
         let (count, batch) = (number("count", 1)?, number("batch-size", 0)?);
@@ -117,7 +117,7 @@ impl Plan {
         let fill = match fill {
             0.5 => Fill::Half,
             0.9 => Fill::Append,
-            _ => return refused(format!("--fill-percent is {fill}: this page store knows 0.5 and 0.9")),
+            _ => return refused(format!("--fill-percent is {fill}: only 0.5 and 0.9 are supported")),
         };
         Ok(Plan {
             writes: order(given.text("write-mode"), "write")?,
@@ -137,7 +137,7 @@ fn order(mode: &str, what: &str) -> Result<Order, Exit> {
         "seq" => Ok(Order::Ascending),
         "rnd" => Ok(Order::Random),
         "seq-nest" | "rnd-nest" if what == "write" => Err(Exit::error(format!(
-            "--write-mode={mode}: etcd's databases have no buckets in buckets, and this page store makes none: seq or rnd"
+            "--write-mode={mode}: nested buckets are not supported, because etcd does not use them; use seq or rnd"
         ))),
         _ if what == "write" => Err(Exit::error("the write mode should be one of seq, rnd, seq-nest, or rnd-nest")),
         _ => Err(Exit::error(format!("bench: read: invalid read mode: {mode}"))),
@@ -182,14 +182,14 @@ fn write(db: &Db, plan: &Plan) -> Result<(Measured, Vec<Bytes>), bolt::Error> {
     Ok((Measured { operations: plan.count, took: start.elapsed() }, keys))
 }
 
-/// Four bytes of a number, then nothing.
+/// Builds a key from a four-byte big-endian number and zero padding.
 fn key(number: u64, bytes: usize) -> Bytes {
     let mut key = vec![0; bytes];
     key[..NUMBER_BYTES].copy_from_slice(&(number as u32).to_be_bytes());
     key.into()
 }
 
-/// Reads all keys over and over.
+/// Reads all keys repeatedly for at least `READ_DURATION_MIN`.
 fn read(view: &View, plan: &Plan, mut keys: Vec<Bytes>) -> Result<Measured, bolt::Error> {
     let mut random = start_of_random();
     for at in (1..keys.len()).rev() {
@@ -228,7 +228,7 @@ fn start_of_random() -> u64 {
     now.map_or(1, |since| since.subsec_nanos().into()) | 1
 }
 
-/// xorshift64*: good enough for an order.
+/// Returns the next xorshift64* value, which is random enough for ordering keys.
 fn next(state: &mut u64) -> u64 {
     *state ^= *state >> 12;
     *state ^= *state << 25;
@@ -249,9 +249,9 @@ impl Measured {
         format!("# {what}\t{}(ops)\t{took}\t({each}/op)\t({rate} op/sec)", self.operations)
     }
 
-    /// As `testing.BenchmarkResult` prints itself: digits enough for three that count.
+    /// Formats the result like Go's `testing.BenchmarkResult`, with more decimals for smaller values.
     fn as_go(&self, name: &str) -> String {
-        // Far below what a float holds exactly.
+        // The values are small enough to be exact in an `f64`.
         #[allow(clippy::cast_precision_loss)]
         let each = self.took.as_nanos() as f64 / self.operations.max(1) as f64;
         let each = match each {

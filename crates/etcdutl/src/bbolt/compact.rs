@@ -1,4 +1,4 @@
-//! `compact`: a copy without free pages.
+//! The `bbolt compact` command, which copies a database without its free pages.
 
 use super::{print, source};
 use crate::file;
@@ -8,12 +8,12 @@ use std::path::Path;
 
 /// Flags of `compact`.
 pub const FLAGS: &[Flag] = &[
-    Flag::new("output", Kind::Text, "", "file to make (required)").short('o').required(),
-    Flag::new("tx-max-size", Kind::Int, "65536", "has no effect: the copy counts once all of it is written"),
-    Flag::switch("no-sync", "has no effect: the copy is durable when the command ends"),
+    Flag::new("output", Kind::Text, "", "path of the destination database (required)").short('o').required(),
+    Flag::new("tx-max-size", Kind::Int, "65536", "has no effect: the copy is committed only when it is complete"),
+    Flag::switch("no-sync", "has no effect: the copy is always synced to disk"),
 ];
 
-/// `compact -o TARGET SOURCE`.
+/// Runs `compact -o TARGET SOURCE`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     let (path, target) = (source(call)?, call.given.text("output").to_owned());
     if target.is_empty() {
@@ -35,12 +35,12 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
         }
         db.copy_to(&existing, &|_| ()).map_err(file::failed)?;
     } else if let Err(e) = db.compact_to(RealDisk::shared(), target) {
-        // Half a copy is none.
+        // Remove the incomplete copy.
         let _ = std::fs::remove_file(target);
         return Err(file::failed(e));
     }
     let after = size(target)?;
-    // Sizes of files are far below what a float holds exactly.
+    // File sizes are small enough to be exact in an `f64`.
     #[allow(clippy::cast_precision_loss)]
     let gain = before as f64 / after as f64;
     print([format!("{before} -> {after} bytes (gain={gain:.2}x)")])

@@ -1,4 +1,4 @@
-//! `info`, `buckets`, `check`, `keys`, `get`, `inspect`, `version`.
+//! The read-only `bbolt` subcommands `info`, `buckets`, `check`, `keys`, `get`, `inspect` and `version`.
 
 use super::{opened, print, shown, text_or_hex};
 use crate::pages::{self, Raw, Root};
@@ -101,13 +101,13 @@ pub fn inspect(call: &mut Call) -> Result<(), Exit> {
     print([text])
 }
 
-/// Buckets in one another that are shown.
+/// Maximum bucket nesting depth, which stops cycles in a corrupted file.
 const DEPTH_MAX: usize = 64;
 
-/// A bucket as indented JSON.
+/// Renders a bucket and its nested buckets as indented JSON.
 fn structure(raw: &Raw, name: &[u8], root: &Root, depth: usize) -> Result<String, String> {
     if depth > DEPTH_MAX {
-        return Err("buckets stand in one another without end".into());
+        return Err("buckets are nested too deeply; the file may contain a cycle".into());
     }
     let indent = "    ".repeat(2 * depth);
     let mut pairs = 0;

@@ -1,4 +1,4 @@
-//! `bbolt`: the page store's own tool, as etcd 3.8 has it below `etcdutl`. Commands look at files, and change copies of them.
+//! The `bbolt` command line tool, as an `etcdutl` subcommand like in etcd 3.8. Commands inspect database files and modify only copies.
 
 mod bench;
 mod compact;
@@ -13,40 +13,40 @@ use cobra::{Call, Command, Exit, Flag, Kind, Out};
 use sha2::{Digest as _, Sha256};
 use std::path::{Path, PathBuf};
 
-const FORMAT: &str = "how to print: auto, ascii-encoded, hex, bytes or redacted";
+const FORMAT: &str = "Output format one of: auto|ascii-encoded|hex|bytes|redacted";
 
-/// `bbolt …`.
+/// The `etcdutl bbolt` command group.
 pub const COMMAND: Command = Command {
     usage: "bbolt",
-    short: "Looks into a database's pages, checks, compacts and mends copies of it",
+    short: "A simple command line tool for inspecting bbolt databases",
     is_ours: true,
     commands: &[
-        Command { usage: "version", short: "Prints which bbolt this is", run: Some(look::version), ..Command::EMPTY },
+        Command { usage: "version", short: "print the current version of bbolt", run: Some(look::version), ..Command::EMPTY },
         Command {
             usage: "info <bbolt-file>",
-            short: "Prints the page size",
+            short: "prints basic information about the bbolt database.",
             exactly: Some(1),
             run: Some(look::info),
             ..Command::EMPTY
         },
         Command {
             usage: "buckets <bbolt-file>",
-            short: "Prints the names of the buckets",
+            short: "print a list of buckets in bbolt database",
             exactly: Some(1),
             run: Some(look::buckets),
             ..Command::EMPTY
         },
         Command {
             usage: "check <bbolt-file>",
-            short: "Checks every page",
-            flags: &[Flag::new("from-page", Kind::Uint, "0", "check this page and what is below it")],
+            short: "verify integrity of bbolt database data",
+            flags: &[Flag::new("from-page", Kind::Uint, "0", "check db integrity starting from the given page ID")],
             exactly: Some(1),
             run: Some(look::check),
             ..Command::EMPTY
         },
         Command {
             usage: "keys <bbolt-file> <buckets>",
-            short: "Prints the keys of a bucket",
+            short: "print a list of keys in the given (sub)bucket in bbolt database",
             flags: &[Flag::new("format", Kind::Text, "auto", FORMAT).short('f')],
             between: (2, None),
             run: Some(look::keys),
@@ -54,10 +54,10 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "get PATH [BUCKET..] KEY",
-            short: "Prints the value of a key",
+            short: "get the value of a key from a (sub)bucket in a bbolt database",
             flags: &[
                 Flag::new("format", Kind::Text, "auto", FORMAT),
-                Flag::new("parse-format", Kind::Text, "ascii-encoded", "how the key is given: ascii-encoded or hex"),
+                Flag::new("parse-format", Kind::Text, "ascii-encoded", "Input format one of: ascii-encoded|hex"),
             ],
             between: (3, None),
             run: Some(look::get),
@@ -65,32 +65,32 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "inspect <bbolt-file>",
-            short: "Prints the buckets in one another, with how much is in them",
+            short: "inspect the structure of the database",
             exactly: Some(1),
             run: Some(look::inspect),
             ..Command::EMPTY
         },
         Command {
             usage: "pages <bbolt-file>",
-            short: "Prints a table of the pages",
+            short: "print a list of pages in bbolt database",
             exactly: Some(1),
             run: Some(page::pages),
             ..Command::EMPTY
         },
         Command {
             usage: "page <bbolt-file> [pageid...]",
-            short: "Prints what is in pages",
-            flags: &[Flag::switch("all", "all pages"), Flag::new("format-value", Kind::Text, "auto", FORMAT)],
+            short: "page prints one or more pages in human readable format.",
+            flags: &[Flag::switch("all", "List all pages."), Flag::new("format-value", Kind::Text, "auto", FORMAT)],
             between: (1, None),
             run: Some(page::page),
             ..Command::EMPTY
         },
         Command {
             usage: "page-item [options] <bbolt-file> pageid itemid",
-            short: "Prints one key and value of a page",
+            short: "print a page item key and value in a bbolt database",
             flags: &[
-                Flag::switch("key-only", "the key alone"),
-                Flag::switch("value-only", "the value alone"),
+                Flag::switch("key-only", "Print only the key"),
+                Flag::switch("value-only", "Print only the value"),
                 Flag::new("format", Kind::Text, "auto", FORMAT),
             ],
             exactly: Some(3),
@@ -99,21 +99,21 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "dump <bbolt-file> pageid [pageid...]",
-            short: "Prints the bytes of pages",
+            short: "prints a hexadecimal dump of one or more pages of bbolt database.",
             between: (2, None),
             run: Some(page::dump),
             ..Command::EMPTY
         },
         Command {
             usage: "stats <bbolt-file> [prefix]",
-            short: "Counts pages, levels, bytes and buckets; of buckets whose names begin so",
+            short: "print stats of bbolt database",
             between: (1, Some(2)),
             run: Some(stats::run),
             ..Command::EMPTY
         },
         Command {
             usage: "compact [options] -o <dst-bbolt-file> <src-bbolt-file>",
-            short: "Copies a database without its free pages",
+            short: "creates a compacted copy of the database from source path to the destination path, preserving the original.",
             flags: compact::FLAGS,
             between: (1, None),
             run: Some(compact::run),
@@ -121,7 +121,7 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "bench",
-            short: "Measures how fast keys are written and read, in a file of its own",
+            short: "run synthetic benchmark against bbolt",
             flags: bench::FLAGS,
             run: Some(bench::run),
             ..Command::EMPTY
@@ -131,7 +131,7 @@ pub const COMMAND: Command = Command {
     ..Command::EMPTY
 };
 
-/// The file that a command is about, which must be there.
+/// Returns the database path from the first argument, and checks that it exists.
 fn source(call: &Call) -> Result<PathBuf, Exit> {
     let path = PathBuf::from(call.arg(0));
     match std::fs::metadata(&path) {
@@ -148,12 +148,12 @@ fn source(call: &Call) -> Result<PathBuf, Exit> {
     }
 }
 
-/// Its pages, once nobody writes it.
+/// Opens the source database, waiting for any writer to release its lock.
 fn opened(call: &Call) -> Result<Raw, Exit> {
     Raw::locked(&source(call)?, file::lock_timeout(call))
 }
 
-/// Numbers of pages among the arguments, from this one on.
+/// Parses the arguments from index `from` onward as page IDs.
 fn page_ids(call: &Call, from: usize) -> Result<Vec<u64>, Exit> {
     let words = (from..call.args().len()).map(|at| call.arg(at)).filter(|word| !word.is_empty());
     words.map(|word| number(&word)).collect()
@@ -163,7 +163,7 @@ fn number(word: &str) -> Result<u64, Exit> {
     go::parse_uint(word, 10, 64).map_err(Exit::error)
 }
 
-/// Bytes as `--format` wants them.
+/// Formats bytes according to `--format`.
 fn shown(bytes: &[u8], format: &str) -> Result<Vec<u8>, String> {
     Ok(match format {
         "ascii-encoded" => go::quote(bytes).into_bytes(),
@@ -178,7 +178,7 @@ fn shown(bytes: &[u8], format: &str) -> Result<Vec<u8>, String> {
     })
 }
 
-/// Text as it is, anything else in hex.
+/// Returns printable text unchanged, and anything else in hex.
 pub(crate) fn text_or_hex(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if go::is_shown(bytes) => text.to_owned(),
@@ -186,12 +186,12 @@ pub(crate) fn text_or_hex(bytes: &[u8]) -> String {
     }
 }
 
-/// Two digits a byte.
+/// Encodes bytes as lowercase hex.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A copy that a command changes: a new file, so that nothing is written over, least of all the source.
+/// Copies `source` to a new file for modification. Fails if `target` exists, so that the source can never be overwritten.
 fn copy(source: &Path, target: &Path) -> Result<std::fs::File, String> {
     use std::os::unix::fs::OpenOptionsExt as _;
     let failed = |path: &Path, e: &std::io::Error| match e.kind() {
@@ -208,7 +208,7 @@ fn copy(source: &Path, target: &Path) -> Result<std::fs::File, String> {
     Ok(to)
 }
 
-/// Prints lines.
+/// Prints each item as a line on standard output.
 fn print(lines: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<(), Exit> {
     let mut out = Out::new();
     lines.into_iter().try_for_each(|line| out.line(line))?;

@@ -1,4 +1,4 @@
-//! `pages`, `page`, `page-item`, `dump`.
+//! The page-level `bbolt` subcommands `pages`, `page`, `page-item` and `dump`.
 
 use super::{number, opened, page_ids, print, shown, source};
 use crate::pages::{Bucket, Kind, Meta, Page, Raw};
@@ -29,7 +29,7 @@ pub fn pages(call: &mut Call) -> Result<(), Exit> {
     out.done()
 }
 
-/// Free pages: those of the stored list, else those that nothing refers to.
+/// Returns the free pages from the stored freelist or, if there is none, all unreachable pages.
 fn free(raw: &Raw) -> Result<BTreeSet<u64>, String> {
     let (_, meta) = raw.newest().ok_or("invalid database")?;
     if meta.has_freelist() {
@@ -59,7 +59,7 @@ pub fn page(call: &mut Call) -> Result<(), Exit> {
         }
         first = false;
         let overflow = match raw.page(id) {
-            // Where a page can't be shown whole, its overflow is not believed either.
+            // Do not trust the overflow count of a page that cannot be fully decoded.
             Ok(page) => match contents(&page, format, &mut out)? {
                 true => page.overflow(),
                 false => 0,
@@ -74,7 +74,7 @@ pub fn page(call: &mut Call) -> Result<(), Exit> {
     out.done()
 }
 
-/// All of a page, as far as it can be read. Answers whether it was all.
+/// Prints a page up to the first decoding error, and returns whether it was printed completely.
 fn contents(page: &Page, format: &str, out: &mut Out) -> Result<bool, Exit> {
     out.line(format!("Page ID:    {}", page.id()))?;
     out.line(format!("Page Type:  {}", page.kind()))?;
@@ -183,7 +183,7 @@ pub fn dump(call: &mut Call) -> Result<(), Exit> {
     out.done()
 }
 
-/// Sixteen bytes a line; a line that is like the one before shows as a star, but for the last.
+/// Formats a hex dump with 16 bytes per line. Repeated lines collapse to `*`, except for the last line.
 fn hex_lines(bytes: &[u8], start: u64) -> Vec<String> {
     const WIDTH: usize = 16;
     let mut lines = Vec::new();

@@ -1,4 +1,4 @@
-//! `stats`: pages, levels, bytes and buckets, counted.
+//! The `bbolt stats` command, which counts pages, tree levels, bytes and buckets.
 
 use super::{opened, print};
 use crate::pages::{Bucket, Kind, Raw, Root};
@@ -19,7 +19,7 @@ struct Counts {
     inline_used: usize,
 }
 
-/// Buckets in one another that are counted.
+/// Maximum bucket nesting depth, which stops cycles in a corrupted file.
 const DEPTH_MAX: usize = 64;
 
 impl Counts {
@@ -37,10 +37,10 @@ impl Counts {
         self.inline_used += other.inline_used;
     }
 
-    /// Of a bucket and those in it.
+    /// Computes the stats of a bucket, including its nested buckets.
     fn of(raw: &Raw, bucket: &Bucket, nested: usize) -> Result<Counts, String> {
         if nested > DEPTH_MAX {
-            return Err("buckets stand in one another without end".into());
+            return Err("buckets are nested too deeply; the file may contain a cycle".into());
         }
         let inline = matches!(bucket.root, Root::Inline(_));
         let mut counts = Counts { buckets: 1, inline: inline.into(), ..Counts::default() };
@@ -57,7 +57,7 @@ impl Counts {
                     counts.leaf_used += page.used()?;
                     counts.leaf_overflow += page.overflow();
                 }
-                // Nothing else stands in a tree: `check` tells where something does.
+                // These page types do not belong in a tree. `bbolt check` reports them.
                 Kind::Meta | Kind::Freelist | Kind::Unknown(_) => {}
                 Kind::Branch => {
                     counts.branches += 1;
@@ -80,13 +80,13 @@ impl Counts {
     }
 }
 
-/// As Go's: both numbers as 32-bit floats, the share cut off.
+/// Computes a percentage as bbolt does, with 32-bit floats and truncation.
 #[allow(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "as bbolt computes it")]
 fn percent(part: u64, whole: u64) -> i64 {
     if whole == 0 { 0 } else { (part as f32 * 100.0 / whole as f32) as i64 }
 }
 
-/// `stats FILE [PREFIX]`.
+/// Runs `stats FILE [PREFIX]`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     let raw = opened(call)?;
     let prefix = call.args().get(1).cloned().unwrap_or_default();

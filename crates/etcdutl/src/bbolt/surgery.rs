@@ -1,4 +1,4 @@
-//! `surgery`: writes a copy of a damaged file with one thing changed in it.
+//! The `bbolt surgery` commands, each of which writes a copy of a corrupted database with one repair applied.
 
 use super::{copy, number, print, source};
 use crate::pages::{Kind as PageKind, Meta, NO_FREELIST, Page, Raw};
@@ -8,17 +8,17 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 const OUTPUT: Flag =
-    Flag::new("output", Kind::Text, "", "file to write; the source stays as it is (required)").required();
-const PAGE: Flag = Flag::new("pageId", Kind::Uint, "0", "page (required)").required();
+    Flag::new("output", Kind::Text, "", "path to the output db file (required)").required();
+const PAGE: Flag = Flag::new("pageId", Kind::Uint, "0", "page Id (required)").required();
 
-/// `surgery …`.
+/// The `bbolt surgery` command group.
 pub const COMMAND: Command = Command {
     usage: "surgery",
-    short: "Writes a copy of a damaged file with one thing changed",
+    short: "surgery related commands",
     commands: &[
         Command {
             usage: "revert-meta-page <bbolt-file>",
-            short: "Goes back to the state before the last transaction",
+            short: "Revert the meta page to revert the changes performed by the latest transaction",
             flags: &[OUTPUT],
             exactly: Some(1),
             run: Some(revert_meta_page),
@@ -26,11 +26,11 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "copy-page <bbolt-file>",
-            short: "Copies a page over another",
+            short: "Copy page from the source page Id to the destination page Id",
             flags: &[
                 OUTPUT,
-                Flag::new("from-page", Kind::Uint, "0", "page to copy (required)").required(),
-                Flag::new("to-page", Kind::Uint, "0", "page to write over (required)").required(),
+                Flag::new("from-page", Kind::Uint, "0", "source page Id (required)").required(),
+                Flag::new("to-page", Kind::Uint, "0", "destination page Id (required)").required(),
             ],
             exactly: Some(1),
             run: Some(copy_page),
@@ -38,7 +38,7 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "clear-page <bbolt-file>",
-            short: "Takes all elements out of a branch or a leaf",
+            short: "Clears all elements from the given page, which can be a branch or leaf page",
             flags: &[OUTPUT, PAGE],
             exactly: Some(1),
             run: Some(clear_page),
@@ -46,12 +46,12 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "clear-page-elements <bbolt-file>",
-            short: "Takes some elements out of a branch or a leaf",
+            short: "Clears elements from the given page, which can be a branch or leaf page",
             flags: &[
                 OUTPUT,
                 PAGE,
-                Flag::new("from-index", Kind::Int, "0", "first element to take out, from 0 on (required)").required(),
-                Flag::new("to-index", Kind::Int, "0", "first element to leave behind it; -1: none (required)")
+                Flag::new("from-index", Kind::Int, "0", "start element index (included) to clear, starting from 0 (required)").required(),
+                Flag::new("to-index", Kind::Int, "0", "end element index (excluded) to clear, starting from 0, -1 means to the end of page (required)")
                     .required(),
             ],
             exactly: Some(1),
@@ -60,11 +60,11 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "freelist",
-            short: "The list of free pages",
+            short: "freelist related surgery commands",
             commands: &[
                 Command {
                     usage: "abandon <bbolt-file>",
-                    short: "Forgets the list: the next open counts free pages anew",
+                    short: "Abandon the freelist from both meta pages",
                     flags: &[OUTPUT],
                     exactly: Some(1),
                     run: Some(abandon),
@@ -72,7 +72,7 @@ pub const COMMAND: Command = Command {
                 },
                 Command {
                     usage: "rebuild <bbolt-file>",
-                    short: "Counts free pages and stores the list",
+                    short: "Rebuild the freelist",
                     flags: &[OUTPUT],
                     exactly: Some(1),
                     run: Some(rebuild),
@@ -83,22 +83,22 @@ pub const COMMAND: Command = Command {
         },
         Command {
             usage: "meta",
-            short: "The two meta pages",
+            short: "meta page related surgery commands",
             commands: &[
                 Command {
                     usage: "validate <bbolt-file>",
-                    short: "Says whether each of them is sound",
+                    short: "Validate both meta pages",
                     exactly: Some(1),
                     run: Some(validate),
                     ..Command::EMPTY
                 },
                 Command {
                     usage: "update <bbolt-file>",
-                    short: "Writes fields, and all that every meta has",
+                    short: "Update fields in meta pages",
                     flags: &[
                         OUTPUT,
-                        Flag::new("fields", Kind::List, "", "name:value of pageSize, root, freelist and pgid"),
-                        Flag::new("meta-page", Kind::Uint, "0", "which of them: 0 or 1"),
+                        Flag::new("fields", Kind::List, "", "comma separated list of fields (supported fields: pageSize, root, freelist and pgid) to be updated, and each item is a colon-separated key-value pair"),
+                        Flag::new("meta-page", Kind::Uint, "0", "the meta page ID to operate on, valid values are 0 and 1"),
                     ],
                     exactly: Some(1),
                     run: Some(update),
@@ -111,14 +111,14 @@ pub const COMMAND: Command = Command {
     ..Command::EMPTY
 };
 
-/// A copy that is written to, and what it is a copy of.
+/// The output file of a surgery command, and the path of the source that it was copied from.
 struct Patient {
     source: PathBuf,
     file: File,
 }
 
 impl Patient {
-    /// Copies the file of a command; `name` stands before what goes wrong.
+    /// Copies the source database to `--output`. `name` is the prefix for error messages.
     fn new(call: &Call, name: &str) -> Result<Patient, Exit> {
         let output = call.given.text("output");
         if output.is_empty() {
@@ -147,7 +147,7 @@ impl Patient {
         self.file.sync_all().map_err(|e| format!("sync the copy: {}", go::os_text(&e)))
     }
 
-    /// Writes a page over another.
+    /// Overwrites page `to` with the contents of page `from`.
     fn over(&self, raw: &Raw, from: u64, to: u64) -> Result<(), String> {
         let mut page = raw.page(from)?;
         page.set_id(to);
@@ -193,7 +193,7 @@ fn copy_page(call: &mut Call) -> Result<(), Exit> {
 
 const CONSIDER: &str = "Please consider executing `./bbolt surgery freelist abandon ...`";
 
-/// Of both metas the one with the higher transaction, sound or not.
+/// Returns the meta page with the higher transaction ID, without validating it.
 fn newer_meta(raw: &Raw) -> Result<Meta, String> {
     let (first, second) = (raw.meta(0)?, raw.meta(1)?);
     Ok(if first.txid > second.txid { first } else { second })
@@ -240,7 +240,7 @@ fn clear(call: &Call, copied: &str, name: &str, id: u64, from: i64, to: i64) -> 
     Ok(())
 }
 
-/// The elements that stay when those in `[from, to)` go; `None` for a page that has none.
+/// Returns the indexes of the elements outside `[from, to)`, or `None` if the page is empty.
 fn kept(page: &Page, from: i64, to: i64) -> Result<Option<Vec<usize>>, String> {
     if !matches!(page.kind(), PageKind::Leaf | PageKind::Branch) {
         return Err(format!("can't clear elements in \"{}\" page", page.kind()));
@@ -268,7 +268,7 @@ fn kept(page: &Page, from: i64, to: i64) -> Result<Option<Vec<usize>>, String> {
 const HEADER: usize = 16;
 const ELEMENT: usize = 16;
 
-/// Leaves only these elements in the page, one behind the other, and only the pages that they need.
+/// Repacks the page with only the `kept` elements and drops the overflow pages that are no longer needed.
 fn shrink(page: &mut Page, kept: &[usize], page_size: u64) -> Result<(), String> {
     let old = page.clone();
     let mut data = HEADER + ELEMENT * kept.len();
@@ -278,9 +278,9 @@ fn shrink(page: &mut Page, kept: &[usize], page_size: u64) -> Result<(), String>
         let head = &old.bytes[HEADER + ELEMENT * from..][..ELEMENT];
         page.bytes[at..at + ELEMENT].copy_from_slice(head);
         let pos = if old.kind() == PageKind::Leaf { at + 4 } else { at };
-        // Both lie in one page with its overflow: less than 4 GiB.
+        // The cast is safe, because a page and its overflow are smaller than 4 GiB.
         page.bytes[pos..pos + 4].copy_from_slice(&((data - at) as u32).to_le_bytes());
-        let overlaps = "elements lie over one another";
+        let overlaps = "page elements overlap";
         page.bytes.get_mut(data..data + key_len).ok_or(overlaps)?.copy_from_slice(element.key);
         page.bytes.get_mut(data + key_len..data + len).ok_or(overlaps)?.copy_from_slice(element.value);
         data += len;
@@ -325,11 +325,11 @@ fn rebuild(call: &mut Call) -> Result<(), Exit> {
             "the file already has freelist, please consider to abandon the freelist to forcibly rebuild it",
         ));
     }
-    let (which, meta) = sound.newest().ok_or_else(|| failed("no meta page is sound".into()))?;
+    let (which, meta) = sound.newest().ok_or_else(|| failed("neither meta page is valid".into()))?;
     let used = sound.used().map_err(failed)?;
     if sound.walk_end() < meta.end {
         let text =
-            format!("the meta's high-water mark, page {}, lies behind the file's end: see `surgery meta`", meta.end);
+            format!("the high-water mark, page {}, is beyond the end of the file: see `surgery meta`", meta.end);
         return Err(Exit::error(text));
     }
     let free: Vec<u64> = (2..meta.end).filter(|id| !used.contains(id)).collect();
@@ -338,7 +338,7 @@ fn rebuild(call: &mut Call) -> Result<(), Exit> {
     print(["The freelist was successfully rebuilt."])
 }
 
-/// Writes the list behind the last page, and then a new meta over the older one.
+/// Appends the freelist after the last page, then replaces the older meta page with one that points to it.
 fn store_list(patient: &Patient, meta: &Meta, which: u64, free: &[u64]) -> Result<(), String> {
     const MANY: usize = 0xffff;
     let size = u64::from(meta.page_size);
@@ -377,7 +377,7 @@ fn validate(call: &mut Call) -> Result<(), Exit> {
     print(lines)
 }
 
-/// `name:value` of the fields to write.
+/// Parses the `name:value` pairs of `--fields`.
 fn fields(call: &Call) -> Result<Vec<(String, u64)>, Exit> {
     let field = |field: &String| {
         let parts: Vec<&str> = field.split(':').collect();

@@ -1,4 +1,4 @@
-//! `etcd-dump-db`: the buckets of a database, their records, and a hash of them.
+//! `etcd-dump-db`: prints the buckets, records or hash of a backend database.
 
 use super::{fatal, records};
 use crate::pages::{Kind as PageKind, Page, Raw};
@@ -9,51 +9,51 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 
 const TIMEOUT: Flag =
-    Flag::new("timeout", Kind::Duration, "10s", "how long to wait for a database that is locked (0: for ever)");
+    Flag::new("timeout", Kind::Duration, "10s", "time to wait to obtain a file lock on db file, 0 to block indefinitely");
 
-/// etcd-dump-db.
+/// Definition of the `etcd-dump-db` program.
 pub static PROGRAM: Program = Program {
     root: Command {
         usage: "etcd-dump-db",
-        short: "Shows what is in a database of etcd.",
+        short: "etcd-dump-db inspects etcd db files.",
         persistent: &[TIMEOUT],
         commands: &[
             Command {
                 usage: "list-bucket [data dir or db file path]",
-                short: "Lists the buckets.",
+                short: "bucket lists all buckets.",
                 run: Some(list_bucket),
                 ..Command::EMPTY
             },
             Command {
                 usage: "iterate-bucket [data dir or db file path] [bucket name]",
-                short: "Shows the records of a bucket, the last one first.",
+                short: "iterate-bucket lists key-value pairs in reverse order.",
                 flags: &[
-                    Flag::new("limit", Kind::Uint, "0", "how many records at most (0: all)"),
-                    Flag::switch("decode", "show what they mean"),
+                    Flag::new("limit", Kind::Uint, "0", "max number of key-value pairs to iterate (0< to iterate all)"),
+                    Flag::switch("decode", "true to decode Protocol Buffer encoded data"),
                 ],
                 run: Some(iterate_bucket),
                 ..Command::EMPTY
             },
             Command {
                 usage: "scan-keys [data dir or db file path] [start revision]",
-                short: "Shows all keys from a revision on, page by page, in damaged files, too.",
+                short: "scan-keys scans all the key-value pairs starting from a specific revision in the key space.",
                 run: Some(scan_keys),
                 ..Command::EMPTY
             },
             Command {
                 usage: "hash [data dir or db file path]",
-                short: "Hashes all that members have in common.",
+                short: "hash computes the hash of db file.",
                 run: Some(hash),
                 ..Command::EMPTY
             },
             Command {
                 usage: "completion [bash|zsh|fish|powershell]",
-                short: "Prints a completion script for a shell",
+                short: "Generate the autocompletion script for the specified shell",
                 one_of: completion::SHELLS,
                 run: Some(completion::run),
                 ..Command::EMPTY
             },
-            Command { usage: "help [command]", short: "Explains a command", run: Some(help_command), ..Command::EMPTY },
+            Command { usage: "help [command]", short: "Help about any command", run: Some(help_command), ..Command::EMPTY },
         ],
         ..Command::EMPTY
     },
@@ -63,7 +63,7 @@ pub static PROGRAM: Program = Program {
     former: &[],
 };
 
-/// The file that the first argument names, or that of the data directory it names.
+/// Returns the database path from the first argument, which is either the file or a data directory.
 fn database(call: &Call) -> Result<PathBuf, Exit> {
     let given = PathBuf::from(call.arg(0));
     let path = if call.arg(0).ends_with("db") { given } else { given.join("member/snap/db") };
@@ -92,7 +92,7 @@ fn two(call: &Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Errors of others, as this program tells them.
+/// Logs the error of `exit` after `prefix`, in the style of Go's `log.Fatal`.
 fn told(exit: Exit, before: &str) -> Exit {
     match exit.error {
         Some(why) => fatal(format!("{before}{why}")),
@@ -151,7 +151,7 @@ fn iterate_bucket(call: &mut Call) -> Result<(), Exit> {
     out.done()
 }
 
-/// Members differ in these without having other data.
+/// Keys of the `meta` bucket that the hash excludes, because they can differ between members with identical data.
 const IGNORED: [&[u8]; 3] = [b"consistent_index", b"term", b"storageVersion"];
 
 fn hash(call: &mut Call) -> Result<(), Exit> {
@@ -178,7 +178,7 @@ fn hash_of(view: &View) -> Result<u32, bolt::Error> {
     Ok(crc)
 }
 
-/// Names that stand where others have revisions: a page with one of them lists buckets.
+/// etcd's bucket names. A leaf page with one of these keys lists buckets instead of revisions.
 const BUCKETS: [&[u8]; 10] = [
     b"alarm",
     b"auth",
@@ -240,7 +240,7 @@ fn keys_of(page: &Page, start: i64, out: &mut Out) -> Result<(), Exit> {
         }
         match records::decoded(b"key", element.key, element.value) {
             Ok(line) => out.line(format!("pageID={id}, index={index}/{}, {line}", count - 1))?,
-            Err(why) => tell(format!("Decoding a pair failed, pageID: {id}, index: {index}: {why}")),
+            Err(why) => tell(format!("Decoding key-value failed, pageID: {id}, index: {index}: {why}")),
         }
     }
     Ok(())

@@ -1,9 +1,9 @@
-//! Command lines by the rules of Go's package `flag`: `-name value`, `--name=value`, flags before everything else.
+//! Command line parser that follows Go's `flag` package: `-name value` or `--name=value`, with all flags before the positional arguments.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-/// What a value is.
+/// The type of a flag's value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Bool,
@@ -11,7 +11,7 @@ pub enum Kind {
     Uint,
 }
 
-/// A row of the table.
+/// Definition of a flag.
 #[derive(Clone, Copy, Debug)]
 pub struct Flag {
     pub name: &'static str,
@@ -20,29 +20,29 @@ pub struct Flag {
     pub help: &'static str,
 }
 
-/// What was given.
+/// Parsed flag values and positional arguments.
 #[derive(Clone, Debug, Default)]
 pub struct Given {
     values: BTreeMap<&'static str, String>,
     pub args: Vec<OsString>,
 }
 
-/// Why a program does not run.
+/// Why parsing stopped the program from running.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// It was asked to explain itself.
+    /// The user passed `-help` or `-h`.
     Help,
     Wrong(String),
 }
 
 impl Given {
-    /// The flag's value, or its default.
+    /// Returns the flag's value, or its default.
     pub fn text<'a>(&'a self, flags: &'a [Flag], name: &str) -> &'a str {
         let default = flags.iter().find(|flag| flag.name == name).map_or("", |flag| flag.default);
         self.values.get(name).map_or(default, String::as_str)
     }
 
-    /// An unsigned flag's value; [`parse`] has seen that it is one.
+    /// Returns the value of an unsigned integer flag, which [`parse`] has validated.
     pub fn uint(&self, flags: &[Flag], name: &str) -> u64 {
         go::parse_uint(self.text(flags, name), 0, 64).unwrap_or_default()
     }
@@ -56,10 +56,10 @@ impl Given {
     }
 }
 
-/// Reads words.
+/// Parses command line arguments.
 ///
 /// # Errors
-/// `-help`, or Go's text for the first wrong word.
+/// Returns `Help` for `-help`, or Go's message for the first invalid argument.
 pub fn parse(flags: &'static [Flag], words: Vec<OsString>) -> Result<Given, Stop> {
     let mut given = Given::default();
     let mut words = words.into_iter().peekable();
@@ -107,7 +107,7 @@ fn check(flag: &Flag, value: &str) -> Result<(), Stop> {
     }
 }
 
-/// What `-help` prints, in Go's layout.
+/// Returns the `-help` text, in Go's layout.
 pub fn usage(program: &str, flags: &[Flag]) -> String {
     let mut flags: Vec<&Flag> = flags.iter().collect();
     flags.sort_by_key(|flag| flag.name);

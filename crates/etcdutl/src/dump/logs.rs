@@ -1,4 +1,4 @@
-//! `etcd-dump-logs`: the entries of a log, as lines, through a decoder of one's own, or record by record.
+//! `etcd-dump-logs`: prints the entries of a WAL, optionally through an external decoder, or its raw records.
 
 use super::goflag::{self, Flag, Given, Kind, Stop};
 use super::prototext::{descriptor, octal, old};
@@ -20,52 +20,50 @@ use wal::snap::Snapshotter;
 use wal::{Content, Ending, Replay, Seen};
 
 const TYPES: &str = "Normal,ConfigChange";
-/// What helps where there is no such directory.
-const NAMED: &str = "give a member's data directory, and with -wal-dir its log's where that lies elsewhere";
+/// Hint for a data or WAL directory that does not exist.
+const NAMED: &str = "pass a member's data directory, and -wal-dir if the WAL is stored elsewhere";
 
 const FLAGS: &[Flag] = &[
     Flag {
         name: "start-snap",
         kind: Kind::Text,
         default: "",
-        help: "name of the .snap file to begin at, instead of the newest one",
+        help: "The base name of snapshot file to start dumping",
     },
     Flag {
         name: "wal-dir",
         kind: Kind::Text,
         default: "",
-        help: "directory of the log, instead of member/wal in the data directory",
+        help: "If set, dumps WAL from the informed path, rather than following the standard 'data_dir/member/wal/' location",
     },
     Flag {
         name: "start-index",
         kind: Kind::Uint,
         default: "0",
-        help: "first index to show, instead of the one behind the newest snapshot",
+        help: "The index to start dumping (inclusive). If unspecified, dumps from the index of the last snapshot.",
     },
     Flag {
         name: "end-index",
         kind: Kind::Uint,
         default: "18446744073709551615",
-        help: "first index that is not shown any more",
+        help: "The index to stop dumping (exclusive)",
     },
     Flag {
         name: "entry-type",
         kind: Kind::Text,
         default: TYPES,
-        help: "types of entries to show, one or more of:\nConfigChange, Normal, Request, InternalRaftRequest,\nIRRRange, \
-               IRRPut, IRRDeleteRange, IRRTxn,\nIRRCompaction, IRRLeaseGrant, IRRLeaseRevoke, IRRLeaseCheckpoint",
+        help: "If set, filters output by entry type. Must be one or more than one of:\nConfigChange, Normal, Request, InternalRaftRequest,\nIRRRange, IRRPut, IRRDeleteRange, IRRTxn,\nIRRCompaction, IRRLeaseGrant, IRRLeaseRevoke, IRRLeaseCheckpoint",
     },
     Flag {
         name: "stream-decoder",
         kind: Kind::Text,
         default: "",
-        help: "a program, with its arguments, that gets each entry's data as a line of hex digits on standard input\nand \
-               answers with a line STATUS|DATA",
+        help: "The name of an executable decoding tool, the executable must process\nhex encoded lines of binary input (from etcd-dump-logs)\nand output a hex encoded line of binary for each input line",
     },
-    Flag { name: "raw", kind: Kind::Bool, default: "false", help: "show records as they lie in the files" },
+    Flag { name: "raw", kind: Kind::Bool, default: "false", help: "Read the logs in the low-level form" },
 ];
 
-/// Runs the program with these words, without its own name. Answers the exit code.
+/// Runs `etcd-dump-logs` with `args`, which exclude the program name, and returns the exit code.
 pub fn run(words: Vec<OsString>) -> u8 {
     match goflag::parse(FLAGS, words) {
         Ok(given) => cobra::finish(dump(&given)),
@@ -119,7 +117,7 @@ fn dump(given: &Given) -> Result<(), Exit> {
     out.done()
 }
 
-/// Prints where the log is read from and whose it is. Answers its entries.
+/// Prints the starting point and the WAL metadata, and returns the entries.
 fn head(given: &Given, dir: &Path, wal: &Path, out: &mut Out) -> Result<Vec<Entry>, Exit> {
     let end = Some(given.uint(FLAGS, "end-index")).filter(|end| *end != u64::MAX);
     let first = if given.was_given("start-index") {
@@ -137,7 +135,7 @@ fn head(given: &Given, dir: &Path, wal: &Path, out: &mut Out) -> Result<Vec<Entr
     let failed = |why| fatal(format!("Failed reading WAL: {}", log_failed(why, NAMED)));
     let Replay { metadata, hard_state, entries } = replay.map_err(failed)?;
     let metadata =
-        Metadata::decode(metadata).map_err(|why| fatal(format!("Failed reading WAL: its metadata: {why}")))?;
+        Metadata::decode(metadata).map_err(|why| fatal(format!("Failed reading WAL: invalid metadata: {why}")))?;
     out.line("WAL metadata:")?;
     out.line(format!(
         "nodeID={:x} clusterID={:x} term={} commitIndex={} vote={:x}",
@@ -150,9 +148,9 @@ fn head(given: &Given, dir: &Path, wal: &Path, out: &mut Out) -> Result<Vec<Entr
     Ok(entries)
 }
 
-/// The `.snap` file of this name, or the newest that can be read; `None` where there is none.
+/// Loads the `.snap` file `name`, or the newest readable one if `name` is empty. Returns `None` if there is none.
 fn snapshot(dir: &Path, name: &str) -> Result<Option<Snapshot>, Exit> {
-    let cure = if name.is_empty() { NAMED } else { "-start-snap takes the name of a file that is there" };
+    let cure = if name.is_empty() { NAMED } else { "-start-snap must name an existing snapshot file" };
     let failed = |why| fatal(format!("Failed loading snapshot: {}", log_failed(why, cure)));
     let snapshots = Snapshotter::new(RealDisk::shared(), &dir.join("member/snap"));
     if !name.is_empty() {
@@ -185,7 +183,7 @@ fn snapshot_line(snapshot: &Snapshot) -> String {
     )
 }
 
-/// Prints the entries of these types. Answers how many.
+/// Prints the entries of the given types and returns their number.
 fn list(entries: &[Entry], types: &str, decoder: &str, out: &mut Out) -> Result<usize, Exit> {
     let types = known(types);
     let mut decoder = if decoder.is_empty() { None } else { Some(Decoder::start(decoder)?) };
@@ -199,7 +197,7 @@ fn list(entries: &[Entry], types: &str, decoder: &str, out: &mut Out) -> Result<
         };
         out.text(line)?;
         match decoder.ask(&entry.data) {
-            // The answer ends with its own end of a line.
+            // The decoder's response already ends with a newline.
             Ok(answer) => out.text(columns(&answer))?,
             Err(why) => {
                 out.line(why)?;
@@ -242,7 +240,7 @@ fn known(types: &str) -> Vec<&str> {
     known
 }
 
-/// The entry's line, if it is of one of these types.
+/// Formats an entry, or returns `None` if it has none of the given types.
 fn line(entry: &Entry, types: &[&str]) -> Option<String> {
     let any = |names: &[&str]| names.iter().any(|name| types.contains(name));
     let place = format!("{:>4}\t{:>10}", entry.term, entry.index);
@@ -270,7 +268,7 @@ fn change(data: &Bytes) -> String {
     format!("method={method} id={:x}", change.node_id)
 }
 
-/// A request's types and its text; `None` for what is no request of etcd 3. Passwords are left out.
+/// Decodes a normal entry into its `-entry-type` names and its text, with passwords redacted. Returns `None` if it is not a v3 request.
 pub fn normal(data: &Bytes) -> Option<(Vec<String>, String)> {
     let decode = |data: &[u8]| DynamicMessage::decode(descriptor("etcdserverpb.InternalRaftRequest"), data).ok();
     // prost rejects some unknown fields that Go accepts. Such a request is shown without them.
@@ -279,7 +277,7 @@ pub fn normal(data: &Bytes) -> Option<(Vec<String>, String)> {
         decode(&known.encode_to_vec())
     })?;
     for name in ["authenticate", "auth_user_add", "auth_user_change_password"] {
-        // Asking for a field that is not there would make it.
+        // Check first, because mutable access creates a missing field.
         if !request.has_field_by_name(name) {
             continue;
         }
@@ -303,14 +301,14 @@ pub fn normal(data: &Bytes) -> Option<(Vec<String>, String)> {
     Some((names.into_iter().flatten().collect(), old(&request)))
 }
 
-/// Somebody else's program that reads entries.
+/// The external `-stream-decoder` process.
 struct Decoder {
     child: Child,
     stdin: ChildStdin,
     stdout: BufReader<ChildStdout>,
 }
 
-/// A line that a decoder answers is no longer, bytes.
+/// Maximum length of a line from the stream decoder, in bytes.
 const ANSWER_BYTES_MAX: u64 = 64 << 20;
 
 impl Decoder {
@@ -323,11 +321,11 @@ impl Decoder {
         let mut child = started.map_err(|e| failed(go::os_text(&e)))?;
         match (child.stdin.take(), child.stdout.take()) {
             (Some(stdin), Some(stdout)) => Ok(Decoder { child, stdin, stdout: BufReader::new(stdout) }),
-            _ => Err(failed("it has no standard input and output".into())),
+            _ => Err(failed("failed to open its standard input and output".into())),
         }
     }
 
-    /// The answer with its end of a line.
+    /// Sends `data` to the decoder as a hex line and returns its response line, including the newline.
     fn ask(&mut self, data: &[u8]) -> Result<Vec<u8>, String> {
         let text = |e: std::io::Error| go::os_text(&e);
         self.stdin.write_all((hex(data) + "\n").as_bytes()).and_then(|()| self.stdin.flush()).map_err(text)?;
@@ -339,7 +337,7 @@ impl Decoder {
     fn end(self) -> Result<(), Exit> {
         let Decoder { child, stdin, stdout } = self;
         drop((stdin, stdout));
-        let said = child.wait_with_output().map_err(|e| fatal(format!("the decoder: {}", go::os_text(&e))))?;
+        let said = child.wait_with_output().map_err(|e| fatal(format!("failed to wait for the decoder: {}", go::os_text(&e))))?;
         if !said.status.success() {
             return Err(fatal(format!("the decoder failed: {}", said.status)));
         }
@@ -350,7 +348,7 @@ impl Decoder {
     }
 }
 
-/// The two columns that a decoder's answer makes.
+/// Splits a decoder's `STATUS|DATA` response into two output columns.
 fn columns(answer: &[u8]) -> String {
     let answer = String::from_utf8_lossy(answer);
     let parts: Vec<&str> = answer.split('|').collect();
@@ -365,7 +363,7 @@ fn columns(answer: &[u8]) -> String {
     format!("\t{status}\t{data}")
 }
 
-/// `-raw`.
+/// Prints the WAL record by record, for `-raw`.
 fn raw(wal: &Path, first: u64) -> Result<(), Exit> {
     let names = std::fs::read_dir(wal).map_err(|e| {
         let why = go::os_text(&e);
@@ -402,7 +400,7 @@ fn raw(wal: &Path, first: u64) -> Result<(), Exit> {
     out.done()
 }
 
-/// A record's line, if it stands at this index or behind it.
+/// Formats a WAL record, or returns `None` if its index is before `first`.
 fn record(seen: &Seen, first: u64) -> Option<String> {
     match &seen.content {
         Content::Metadata(data) => Some(match Metadata::decode(data.clone()) {

@@ -1,4 +1,4 @@
-//! `etcd-dump-metrics`: what a server's metrics are called: their help, types and series, without values.
+//! `etcd-dump-metrics`: lists a server's metrics with their help texts, types and series, but without values.
 
 use super::goflag::{self, Flag, Kind, Stop};
 use super::{fatal, log, web};
@@ -15,18 +15,18 @@ const FLAGS: &[Flag] = &[
         name: "addr",
         kind: Kind::Text,
         default: "",
-        help: "URL of the metrics, such as http://127.0.0.1:2379/metrics; without it the etcd beside this program is asked",
+        help: "etcd metrics URL to fetch from (empty to start the etcd binary next to this program)",
     },
     Flag {
         name: "download-ver",
         kind: Kind::Text,
         default: "",
-        help: "refused: nothing is downloaded; start that release and give its -addr",
+        help: "not supported: start that etcd version and pass its metrics URL in -addr",
     },
-    Flag { name: "debug", kind: Kind::Bool, default: "false", help: "say on standard error what is done" },
+    Flag { name: "debug", kind: Kind::Bool, default: "false", help: "true to enable debug logging" },
 ];
 
-/// Runs the program with these words, without its own name. Answers the exit code.
+/// Runs `etcd-dump-metrics` with `args`, which exclude the program name, and returns the exit code.
 pub fn run(words: Vec<OsString>) -> u8 {
     let given = match goflag::parse(FLAGS, words) {
         Ok(given) => given,
@@ -46,8 +46,7 @@ pub fn run(words: Vec<OsString>) -> u8 {
         ("", "") => of_two_members(debug),
         (url, "") => dump(url, debug),
         ("", version) => Err(fatal(format!(
-            "-download-ver {version}: this program downloads nothing. Start that release and give the URL of its metrics: \
-             -addr http://127.0.0.1:2379/metrics"
+            "-download-ver {version}: downloading is not supported. Start that version and pass its metrics URL: -addr http://127.0.0.1:2379/metrics"
         ))),
         _ => Err(fatal("specify either 'addr' or 'download-ver'")),
     })
@@ -61,7 +60,7 @@ fn say(debug: bool, text: &str) {
 
 const KEY: &str = "X19fX3Rlc3Q=";
 
-/// Writes, reads, deletes and watches the key `____test`, so that there are series of these calls; then prints.
+/// Prints the metrics at `url`. First writes, reads, deletes and watches the key `____test`, so that series exist for those RPCs.
 fn dump(url: &str, debug: bool) -> Result<(), Exit> {
     let address = web::origin(url).map_err(fatal)?;
     let key = format!("{{\"key\":\"{KEY}\"}}");
@@ -80,7 +79,7 @@ fn dump(url: &str, debug: bool) -> Result<(), Exit> {
     out.done()
 }
 
-/// One metric: its name, help, type, codes of gRPC, and series.
+/// A metric family: its name, help text, type, gRPC codes and series.
 #[derive(Clone, Debug, Default)]
 struct Metric {
     name: String,
@@ -90,7 +89,7 @@ struct Metric {
     series: Vec<String>,
 }
 
-/// What is printed about a server's metrics.
+/// Converts Prometheus text to the listing that this tool prints.
 pub fn listing(text: &str) -> String {
     let mut metrics: Vec<Metric> = Vec::new();
     for line in text.lines() {
@@ -100,7 +99,7 @@ pub fn listing(text: &str) -> String {
         } else if let (Some(metric), false) = (metrics.last_mut(), line.is_empty()) {
             match line.strip_prefix("# TYPE ") {
                 Some(rest) => metric.kind = rest.split(' ').nth(1).unwrap_or_default().to_owned(),
-                // Values may hold no blanks, labels may.
+                // Split at the last space, because labels may contain spaces but values cannot.
                 None => metric.series.push(line.rsplit_once(' ').map_or(line, |(series, _)| series).to_owned()),
             }
         }
@@ -127,7 +126,7 @@ impl Metric {
     }
 }
 
-/// Takes out what differs from cluster to cluster.
+/// Replaces cluster-specific label values with placeholders.
 fn plain(metric: &mut Metric) {
     match metric.name.as_str() {
         "etcd_network_active_peers" => {
@@ -164,7 +163,7 @@ fn plain(metric: &mut Metric) {
     }
 }
 
-/// A series with a peer's id taken out.
+/// Replaces the peer ID in a series with a placeholder.
 fn masked(series: &str) -> String {
     const BEFORE: &str = "To=\"";
     let Some((head, rest)) = series.split_once(BEFORE) else { return series.to_owned() };
@@ -172,7 +171,7 @@ fn masked(series: &str) -> String {
     format!("{head}{BEFORE}REMOTE_PEER_NODE_ID\"{tail}")
 }
 
-/// Members of a cluster that lives for as long as this does.
+/// A temporary cluster that is killed and deleted on drop.
 struct Members {
     processes: Vec<Child>,
     folder: PathBuf,
@@ -184,26 +183,26 @@ impl Drop for Members {
             let _ = process.kill();
             let _ = process.wait();
         }
-        // A folder that stays is in the place for such.
+        // Ignore errors, because a leftover in the temporary directory is harmless.
         let _ = std::fs::remove_dir_all(&self.folder);
     }
 }
 
-/// How long two members may take to know one another.
+/// Time allowed for the two members to start and connect to each other.
 const START: Duration = Duration::from_secs(60);
 const POLL: Duration = Duration::from_millis(100);
 
-/// Starts two members of the etcd that lies beside this program, and asks the first one.
+/// Starts a two-member cluster from the `etcd` binary next to this program, and dumps the first member's metrics.
 fn of_two_members(debug: bool) -> Result<(), Exit> {
     let (members, address) = start(debug).map_err(fatal)?;
     let end = Instant::now() + START;
-    // Numbers about peers come with the first messages.
+    // Peer metrics appear only after the members have exchanged messages.
     while !web::ask(&address, "GET", "/metrics", "").is_ok_and(|text| {
         text.contains("\netcd_network_peer_round_trip_time_seconds_count{")
             && text.contains("\netcd_network_active_peers{")
     }) {
         if Instant::now() > end {
-            return Err(fatal("two members started, but did not find one another within a minute"));
+            return Err(fatal("the two members did not connect to each other within a minute"));
         }
         std::thread::sleep(POLL);
     }
@@ -217,7 +216,7 @@ fn start(debug: bool) -> Result<(Members, web::Origin), String> {
     let text = |e: std::io::Error| go::os_text(&e);
     let program = std::env::current_exe().map_err(text)?.with_file_name("etcd");
     let program = if program.exists() { program } else { PathBuf::from("etcd") };
-    // All four at once, so that they differ.
+    // Bind all four listeners at once, so that the ports are distinct.
     let listeners: Result<Vec<TcpListener>, _> = (0..4).map(|_| TcpListener::bind("127.0.0.1:0")).collect();
     let ports: Result<Vec<u16>, _> =
         listeners.map_err(text)?.iter().map(|l| l.local_addr().map(|a| a.port())).collect();

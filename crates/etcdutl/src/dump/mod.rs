@@ -1,7 +1,6 @@
-//! etcd's tools for developers, as programs of their own: `etcd-dump-db` shows what is in a page store, `etcd-dump-logs` what
-//! is in a log, `etcd-dump-metrics` what a server's metrics are called.
+//! etcd's standalone developer tools. `etcd-dump-db` prints the contents of a backend database, `etcd-dump-logs` prints a WAL, and `etcd-dump-metrics` lists a server's metrics.
 //!
-//! Invariant: they read, and change nothing: a locked database is waited for, a torn log stays torn.
+//! Invariant: the tools are read-only. They wait for a locked database and do not repair a torn WAL.
 
 mod db;
 mod goflag;
@@ -15,7 +14,7 @@ pub use db::PROGRAM as DB;
 pub use logs::run as logs;
 pub use metrics::run as metrics;
 
-/// What reads bytes from outside, opened to the fuzzer.
+/// Parsers of untrusted input, exported for fuzzing.
 #[doc(hidden)]
 pub mod decoders {
     pub use super::goflag::{Flag, Kind, parse as flags};
@@ -27,12 +26,12 @@ pub mod decoders {
 
 use cobra::{Exit, tell};
 
-/// A line of Go's package `log` on standard error.
+/// Writes a line to standard error in the format of Go's `log` package.
 fn log(text: impl std::fmt::Display) {
     tell(format!("{} {text}", jiff::Zoned::now().strftime("%Y/%m/%d %H:%M:%S")));
 }
 
-/// The end of a program that can't go on: all is said.
+/// Logs `text` and returns exit code 1, like Go's `log.Fatal`.
 fn fatal(text: impl std::fmt::Display) -> Exit {
     log(text);
     Exit::code(1)

@@ -1,23 +1,22 @@
-//! Protobuf messages as text, as Go prints them: `a:1 b:<c:"x" > ` by gogo, which etcd's log dumps look like, and
-//! `a:1 b:{c:"x"}` by the library that followed.
+//! Protobuf text formats as Go prints them. gogo/protobuf, whose format WAL dumps use, prints `a:1 b:<c:"x" > `. Its successor, protobuf-go, prints `a:1 b:{c:"x"}`.
 
 use prost_reflect::{
     DescriptorPool, DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage as _, Value,
 };
 use std::sync::OnceLock;
 
-/// The type of this name among etcd's own.
+/// Returns the descriptor of the etcd message type `name`.
 ///
 /// # Panics
-/// If there is none: names are this crate's own.
+/// Panics if there is no such type. Callers pass only hard-coded names.
 pub fn descriptor(name: &str) -> MessageDescriptor {
     static POOL: OnceLock<DescriptorPool> = OnceLock::new();
     let pool =
-        POOL.get_or_init(|| DescriptorPool::decode(api::pb::DESCRIPTORS).expect("our own descriptors are whole"));
-    pool.get_message_by_name(name).expect("our own descriptors have all of etcd's messages")
+        POOL.get_or_init(|| DescriptorPool::decode(api::pb::DESCRIPTORS).expect("embedded descriptors are valid"));
+    pool.get_message_by_name(name).expect("embedded descriptors contain all etcd messages")
 }
 
-/// Gogo's form: fields in the order of their declaration, a blank behind each.
+/// Formats a message as gogo/protobuf does: fields in declaration order, each followed by a space.
 pub fn old(message: &DynamicMessage) -> String {
     let mut fields: Vec<FieldDescriptor> = message.descriptor().fields().collect();
     fields.sort_by_key(|field| field.path().to_vec());
@@ -56,7 +55,7 @@ fn scalar(field: &FieldDescriptor, value: &Value) -> String {
     }
 }
 
-/// In double quotes; what is no printable ASCII as three octal digits.
+/// Quotes bytes, escaping everything but printable ASCII as three octal digits.
 pub fn octal(bytes: &[u8]) -> String {
     let mut text = String::from("\"");
     for byte in bytes {
@@ -73,7 +72,7 @@ pub fn octal(bytes: &[u8]) -> String {
     text + "\""
 }
 
-/// In double quotes, as the newer library writes texts and bytes: UTF-8 as it is, controls and other bytes in hex.
+/// Quotes bytes as protobuf-go does: valid UTF-8 is kept, and control characters and invalid bytes are hex-escaped.
 pub fn hexed(bytes: &[u8]) -> String {
     let mut text = String::from("\"");
     for chunk in bytes.utf8_chunks() {

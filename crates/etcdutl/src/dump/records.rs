@@ -1,17 +1,17 @@
-//! Records of a page store's buckets, for people.
+//! Human-readable formatting of the records in the backend's buckets.
 
 use super::prototext::hexed;
 use api::pb::{authpb, leasepb, mvccpb};
 
-/// A record as it is.
+/// Formats a record as its quoted key and value, without decoding.
 pub fn plain(key: &[u8], value: &[u8]) -> String {
     format!("key={}, value={}", go::quote(key), go::quote(value))
 }
 
-/// What a record of this bucket means.
+/// Decodes a record according to its bucket and formats it.
 ///
 /// # Errors
-/// It is none of this bucket's.
+/// Fails if the record is not valid for the bucket.
 pub fn decoded(bucket: &[u8], key: &[u8], value: &[u8]) -> Result<String, String> {
     let line = match bucket {
         b"key" => revision(key).and_then(|rev| pair(&rev, value)),
@@ -25,19 +25,19 @@ pub fn decoded(bucket: &[u8], key: &[u8], value: &[u8]) -> Result<String, String
     line.map_err(|why| format!("{why}: {}", plain(key, value)))
 }
 
-/// A revision as Go prints it.
+/// Formats a revision key as Go etcd prints it.
 ///
 /// # Errors
-/// The bytes are none.
+/// Fails if `key` is not a valid revision.
 pub fn revision(key: &[u8]) -> Result<String, String> {
     let (main, sub, tombstone) = numbers(key)?;
     Ok(format!("{{Revision:{{Main:{main} Sub:{sub}}} tombstone:{tombstone}}}"))
 }
 
-/// Main, sub, and whether it is a tombstone's.
+/// Parses a revision key into the main revision, the sub revision and the tombstone flag.
 ///
 /// # Errors
-/// The bytes are none.
+/// Fails if `key` is not a valid revision.
 pub fn numbers(key: &[u8]) -> Result<(i64, i64, bool), String> {
     let number = |at: usize| key.get(at..at + 8).and_then(|b| b.try_into().ok()).map(i64::from_be_bytes);
     let (main, sub) = match (key.len(), number(0), number(9)) {
@@ -54,13 +54,13 @@ pub fn numbers(key: &[u8]) -> Result<(i64, i64, bool), String> {
 }
 
 fn message<M: api::wire::Message>(value: &[u8]) -> Result<M, String> {
-    api::wire::decode_stored(value).map_err(|e| format!("the value can't be read ({e})"))
+    api::wire::decode_stored(value).map_err(|e| format!("failed to decode the value ({e})"))
 }
 
-/// The line of a key's revision.
+/// Formats a record of the `key` bucket.
 ///
 /// # Errors
-/// The value is no pair.
+/// Fails if `value` is not an encoded `KeyValue`.
 pub fn pair(revision: &str, value: &[u8]) -> Result<String, String> {
     let kv: mvccpb::KeyValue = message(value)?;
     Ok(format!(
@@ -81,7 +81,7 @@ fn lease(key: &[u8], value: &[u8]) -> Result<String, String> {
 
 fn number(value: &[u8]) -> Result<u64, String> {
     let head = value.get(..8).and_then(|head| head.try_into().ok());
-    head.map(u64::from_be_bytes).ok_or_else(|| "the value has less than 8 bytes".to_owned())
+    head.map(u64::from_be_bytes).ok_or_else(|| "the value is shorter than 8 bytes".to_owned())
 }
 
 fn auth(key: &[u8], value: &[u8]) -> Result<String, String> {

@@ -90,13 +90,13 @@ pub fn begin(origin: &Origin, path: &str, body: &str) -> Result<(), String> {
     send(origin, "POST", path, body, 1).map(drop).map_err(|e| format!("POST {origin}{path}: {e}"))
 }
 
-/// The body of a whole answer, if its code is 200.
+/// Extracts the body from a raw HTTP response.
 ///
 /// # Errors
-/// No answer of HTTP/1.1, cut short, or another code.
+/// Fails if the response is malformed or truncated, or its status is not 200.
 pub fn body_of(answer: &[u8]) -> Result<String, String> {
     const END: &[u8] = b"\r\n\r\n";
-    let end = answer.windows(END.len()).position(|bytes| bytes == END).ok_or("no head of an answer of HTTP/1.1")?;
+    let end = answer.windows(END.len()).position(|bytes| bytes == END).ok_or("incomplete HTTP response headers")?;
     let head = String::from_utf8_lossy(&answer[..end]);
     let body = &answer[end + END.len()..];
     let mut lines = head.lines();
@@ -113,15 +113,15 @@ pub fn body_of(answer: &[u8]) -> Result<String, String> {
     }
 }
 
-/// Chunks put together.
+/// Decodes a body with chunked transfer encoding.
 fn whole(mut rest: &[u8]) -> Result<Vec<u8>, String> {
-    const CUT: &str = "the answer was cut short";
+    const CUT: &str = "truncated HTTP response";
     let mut body = Vec::new();
     loop {
         let end = rest.windows(2).position(|bytes| bytes == b"\r\n").ok_or(CUT)?;
         let line = String::from_utf8_lossy(&rest[..end]).into_owned();
         let digits = line.split(';').next().unwrap_or_default().trim();
-        let len = usize::from_str_radix(digits, 16).map_err(|_| format!("{digits:?} is no length of a chunk"))?;
+        let len = usize::from_str_radix(digits, 16).map_err(|_| format!("invalid chunk length {digits:?}"))?;
         rest = &rest[end + 2..];
         if len == 0 {
             return Ok(body);

@@ -1,15 +1,15 @@
-//! bbolt's consistency check: all that is wrong with a file, in bbolt's words.
+//! bbolt's consistency check. Reports all errors in a database file, with bbolt's messages.
 
 use super::tree::Bucket;
 use super::{Kind, Page, Raw, Root};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// So many faults are told.
+/// Maximum number of errors reported.
 const FAULTS_MAX: usize = 10_000;
-/// Buckets in one another, and pages below one another, that are gone through.
+/// Maximum bucket nesting and tree depth that the check descends into.
 const NESTED_MAX: usize = 64;
 
-/// How keys are shown.
+/// Function that formats keys in error messages.
 pub type Shown = fn(&[u8]) -> String;
 
 struct Check<'a> {
@@ -17,15 +17,15 @@ struct Check<'a> {
     end: u64,
     shown: Shown,
     free: BTreeSet<u64>,
-    /// Pages that are in use.
+    /// Pages found to be reachable so far.
     reached: BTreeSet<u64>,
     faults: Vec<String>,
 }
 
-/// Everything wrong with the file's newest state; with `from`, only below that page.
+/// Checks the newest state of the database and returns the errors found. With `from`, checks only the subtree at that page.
 ///
 /// # Errors
-/// No meta is sound, so there is nothing to look at.
+/// Fails if neither meta page is valid.
 pub fn check(raw: &Raw, from: Option<u64>, shown: Shown) -> Result<Vec<String>, String> {
     let (_, meta) = raw.newest().ok_or("invalid database")?;
     let (free, faults) = (BTreeSet::new(), Vec::new());
@@ -33,7 +33,7 @@ pub fn check(raw: &Raw, from: Option<u64>, shown: Shown) -> Result<Vec<String>, 
     if meta.has_freelist() {
         check.stored_list(meta.freelist);
     } else if let (Some(_), Ok(used)) = (from, raw.used()) {
-        // What nobody refers to counts as free; a whole check comes by all others.
+        // Treat unreachable pages as free. Only a partial check needs this, because a full check visits only reachable pages.
         check.free = (2..meta.end.min(raw.bytes / raw.page_size)).filter(|id| !used.contains(id)).collect();
     }
     let outermost = Bucket { root: Root::Page(meta.root), sequence: meta.sequence };
@@ -47,7 +47,7 @@ pub fn check(raw: &Raw, from: Option<u64>, shown: Shown) -> Result<Vec<String>, 
         }
         None => {
             check.bucket(&outermost, 0);
-            // Without a stored list, what nobody refers to counts as free.
+            // Without a stored freelist, unreachable pages are free by definition.
             if meta.has_freelist() {
                 let lost = (0..meta.end.min(raw.bytes / raw.page_size)).filter(|id| !check.reached.contains(id));
                 let lost: Vec<u64> = lost.filter(|id| !check.free.contains(id)).take(FAULTS_MAX).collect();
@@ -94,11 +94,11 @@ impl Check<'_> {
 
     fn buckets_below(&mut self, root: &Root, depth: usize) {
         if depth > NESTED_MAX {
-            return self.fault("buckets stand in one another without end".into());
+            return self.fault("buckets are nested too deeply; the file may contain a cycle".into());
         }
         match self.raw.buckets_in(root) {
             Ok(buckets) => buckets.iter().for_each(|(_, bucket)| self.bucket(bucket, depth + 1)),
-            // What can't be read was told by the walk over the pages.
+            // The page walk has normally reported the unreadable page already.
             Err(why) if self.faults.is_empty() => self.fault(why),
             Err(_) => {}
         }
@@ -111,7 +111,7 @@ impl Check<'_> {
                 Ok(page) => self.page(page, way),
                 Err(why) => self.fault(format!("page {}: {why}", way.last().copied().unwrap_or_default())),
             }
-            if self.faults.len() < FAULTS_MAX { Ok(()) } else { Err("enough".into()) }
+            if self.faults.len() < FAULTS_MAX { Ok(()) } else { Err("too many errors".into()) }
         });
         if walked.is_ok() {
             self.keys(root, None, None, &mut Vec::new());
@@ -135,9 +135,9 @@ impl Check<'_> {
         }
     }
 
-    /// Keys stand in order, and within what the branch above says. Answers the last key.
+    /// Checks that the keys under page `id` are sorted and within the bounds set by its parent. Returns the last key.
     fn keys(&mut self, id: u64, low: Option<&[u8]>, high: Option<&[u8]>, way: &mut Vec<u64>) -> Option<Vec<u8>> {
-        // The walk has told of pages that can't be read, and of trees that are too deep.
+        // The page walk has already reported unreadable pages and excessive depth.
         if way.len() > NESTED_MAX {
             return None;
         }

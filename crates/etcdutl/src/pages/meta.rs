@@ -1,4 +1,4 @@
-//! Meta pages, sound or not.
+//! Decodes and encodes bbolt meta pages, including invalid ones.
 //!
 //! ```text
 //! magic u32 | version u32 | page size u32 | flags u32 | root u64 | sequence u64 | freelist u64 | end u64 | txid u64
@@ -8,16 +8,16 @@
 use super::{HEADER, half, word};
 use std::hash::Hasher as _;
 
-/// Bytes of a meta behind its page's header.
+/// Size of the meta fields that follow the page header, in bytes.
 pub(super) const BYTES: usize = 64;
 const SUMMED: usize = 56;
 
 const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
-/// No list of free pages is stored.
+/// Freelist page ID that means no freelist is stored.
 pub const NO_FREELIST: u64 = u64::MAX;
 
-/// What a meta page says.
+/// The fields of a bbolt meta page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Meta {
     pub magic: u32,
@@ -33,7 +33,7 @@ pub struct Meta {
 }
 
 impl Meta {
-    /// From a page's bytes; `None` where they are too few.
+    /// Decodes a meta page, or returns `None` if `page` is too short.
     pub fn of_page(page: &[u8]) -> Option<Meta> {
         let field = |n: usize| half(page, HEADER + 4 * n);
         let long = |n: usize| word(page, HEADER + 16 + 8 * n);
@@ -63,12 +63,12 @@ impl Meta {
         bytes
     }
 
-    /// Writes it into a page.
+    /// Encodes the fields into `page`, after the page header.
     pub fn put(&self, page: &mut [u8]) {
         page[HEADER..HEADER + BYTES].copy_from_slice(&self.bytes());
     }
 
-    /// The checksum that belongs to what it says.
+    /// Computes the checksum of the current field values.
     pub fn right_sum(&self) -> u64 {
         let mut hash = fnv::FnvHasher::default();
         hash.write(&self.bytes()[..SUMMED]);
@@ -79,7 +79,7 @@ impl Meta {
         self.magic == MAGIC
     }
 
-    /// What is wrong with it, in bbolt's words.
+    /// Returns bbolt's error message if the meta page is invalid.
     pub fn fault(&self) -> Option<&'static str> {
         match () {
             () if !self.has_magic() => Some("invalid database"),
@@ -89,14 +89,14 @@ impl Meta {
         }
     }
 
-    /// The same, with what every meta has, and the checksum of all that.
+    /// Returns a copy with the magic number, version and flags reset and the checksum recomputed.
     pub fn mended(mut self) -> Meta {
         (self.magic, self.version, self.flags) = (MAGIC, VERSION, 4);
         self.sum = self.right_sum();
         self
     }
 
-    /// Whether a list of free pages is stored.
+    /// Returns whether the database has a stored freelist.
     pub fn has_freelist(&self) -> bool {
         self.freelist != NO_FREELIST
     }

@@ -1,13 +1,12 @@
-//! Pages of a bbolt file as they lie there: for tools that look at files which the page store would refuse.
+//! Raw access to the pages of a bbolt file, for tools that inspect files too corrupted for the backend to open.
 //!
 //! ```text
-//! page      id u64 | flags u16 | count u16 | overflow u32, then elements; its overflow pages lie behind it
-//! branch    count × (pos u32 | ksize u32 | child u64), keys                 pos counts from its own element
+//! page      id u64 | flags u16 | count u16 | overflow u32, then elements; overflow pages follow the page
+//! branch    count × (pos u32 | ksize u32 | child u64), keys                 pos is relative to its element
 //! leaf      count × (flags u32 | pos u32 | ksize u32 | vsize u32), keys and values
-//! freelist  count × page u64; count 65535: the first number says how many follow
+//! freelist  count × page u64; if count is 65535, the first u64 is the real count
 //! ```
-//! Nothing is trusted: what lies outside of its page, or of the file, is an error that says so, in bbolt's words where it has
-//! any. Who goes through trees can't be led in circles: no more pages are read than a sound file could ask for.
+//! The file's contents are untrusted. A reference outside its page or the file is an error, with bbolt's message where it has one. Tree walks terminate even if pages form a cycle, because the number of page reads is limited to what a valid file could need.
 
 mod check;
 mod meta;
@@ -26,21 +25,21 @@ use std::time::Duration;
 
 const HEADER: usize = 16;
 const ELEMENT: usize = 16;
-/// Page sizes that are believed, bytes.
+/// Range of accepted page sizes, in bytes.
 const PAGE_BYTES: std::ops::RangeInclusive<u32> = 512..=1 << 20;
 
-/// A file, its page size, and where its pages end.
+/// A bbolt file opened for reading raw pages.
 pub struct Raw {
     file: Box<dyn File>,
     bytes: u64,
     pub page_size: u64,
-    /// The first page that was never used, as the meta says that was looked at.
+    /// The high-water mark: the first never-used page, according to the meta page in use.
     pub end: u64,
-    /// Pages that may still be read.
+    /// Remaining budget of page reads, which stops cycles.
     left: Cell<u64>,
 }
 
-/// What a page is.
+/// The type of a page.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     Branch,
@@ -62,7 +61,7 @@ impl std::fmt::Display for Kind {
     }
 }
 
-/// A page with its overflow pages, or the page inside a bucket's record.
+/// A page including its overflow pages, or the page of an inline bucket.
 #[derive(Clone, Debug)]
 pub struct Page {
     pub bytes: Vec<u8>,
@@ -72,13 +71,13 @@ pub struct Page {
 #[derive(Clone, Copy, Debug)]
 pub struct Element<'a> {
     pub key: &'a [u8],
-    /// Of a leaf's.
+    /// The value of a leaf element. Empty for a branch element.
     pub value: &'a [u8],
-    /// Of a branch's.
+    /// The child page ID of a branch element. Zero for a leaf element.
     pub child: u64,
-    /// Of a leaf's: the value is a bucket.
+    /// Whether this is a leaf element whose value is a nested bucket.
     pub is_bucket: bool,
-    /// Where key and value end, from the element's own place.
+    /// Offset of the end of the key and value, relative to the element header.
     end: usize,
 }
 
@@ -91,7 +90,7 @@ fn half(bytes: &[u8], at: usize) -> Option<u32> {
 }
 
 impl Page {
-    /// From at least a header's bytes.
+    /// Wraps `bytes`, which must contain at least a page header.
     fn new(bytes: Vec<u8>) -> Result<Page, String> {
         if bytes.len() < HEADER {
             return Err(format!("a page of {} bytes is shorter than its header", bytes.len()));
@@ -121,10 +120,10 @@ impl Page {
         half(&self.bytes, 12).unwrap_or_default().into()
     }
 
-    /// One of [`Page::count`].
+    /// Returns the element at `index`, which must be less than [`Page::count`].
     ///
     /// # Errors
-    /// It points outside of the page.
+    /// Fails if the element points outside the page.
     pub fn element(&self, index: usize) -> Result<Element<'_>, String> {
         let is_leaf = self.kind() == Kind::Leaf;
         self.element_as(index, is_leaf)
@@ -148,10 +147,10 @@ impl Page {
         })
     }
 
-    /// Bytes of header, elements, keys and values.
+    /// Returns the number of bytes used by the header, elements, keys and values.
     ///
     /// # Errors
-    /// The last element points outside of the page.
+    /// Fails if the last element points outside the page.
     pub fn used(&self) -> Result<usize, String> {
         match self.count() {
             0 => Ok(HEADER),
@@ -159,7 +158,7 @@ impl Page {
         }
     }
 
-    /// How many pages a freelist says that it holds, and those that it has room for.
+    /// Returns the count that a freelist page declares, and the page IDs that it actually contains.
     pub fn freelist(&self) -> (u64, impl Iterator<Item = u64>) {
         const MANY: usize = 0xffff;
         let (count, first) = match self.count() {
@@ -183,15 +182,14 @@ impl Page {
     }
 }
 
-/// Pages behind the file's end that are tried, and told one by one as Go does: of a file that was cut short somewhat more is
-/// wrong than its last pages.
+/// Maximum number of pages past the end of a truncated file that are tried and reported individually, as bbolt does.
 const BEHIND_MAX: u64 = 1000;
 
 impl Raw {
-    /// Opens a file for reading, whatever is in it: for [`Raw::meta`] and [`Raw::newest`].
+    /// Opens a file without validating it. Only the meta pages can be read through the result.
     ///
     /// # Errors
-    /// No such file, or one that can't be read.
+    /// Fails if the file cannot be opened.
     pub fn bare(path: &Path) -> Result<Raw, Exit> {
         let failed = |e: std::io::Error| Exit::error(format!("open {}: {}", path.display(), go::os_text(&e)));
         let file = RealDisk::shared().open(path, OpenOptions::read()).map_err(failed)?;
@@ -199,10 +197,10 @@ impl Raw {
         Ok(Raw { file, bytes, page_size: 0, end: 0, left: Cell::new(0) })
     }
 
-    /// The pages of a file as they are, as far as its first meta says; somebody may be writing it.
+    /// Opens a database by its first meta page, without locking it. Another process may be writing to it.
     ///
     /// # Errors
-    /// No such file, or no database.
+    /// Fails if the file cannot be opened or is not a bbolt database.
     pub fn unlocked(path: &Path) -> Result<Raw, Exit> {
         let raw = Raw::bare(path)?;
         let meta = raw.meta(0).map_err(|why| Exit::error(format!("read Page size: {why}")))?;
@@ -212,10 +210,10 @@ impl Raw {
         }
     }
 
-    /// The pages of the file's newest sound state, once nobody writes it.
+    /// Takes a shared lock on a database and opens it by its newest valid meta page.
     ///
     /// # Errors
-    /// No such file, locked for longer than that, or no database.
+    /// Fails if the file cannot be opened, is still locked after `lock_timeout`, or is not a bbolt database.
     pub fn locked(path: &Path, patience: Duration) -> Result<Raw, Exit> {
         let raw = Raw::bare(path)?;
         let lock = || {
@@ -230,18 +228,18 @@ impl Raw {
             Some((_, meta)) => raw.with(path, &meta),
             None => {
                 let fault = raw.meta(0).ok().and_then(|meta| meta.fault()).unwrap_or("the file is too short");
-                Err(Exit::error(format!("invalid database ({}: {fault}); use a copy of it", path.display())))
+                Err(Exit::error(format!("invalid database ({}: {fault}); use a backup of the file", path.display())))
             }
         }
     }
 
     fn with(mut self, path: &Path, meta: &Meta) -> Result<Raw, Exit> {
         if !PAGE_BYTES.contains(&meta.page_size) || !meta.page_size.is_power_of_two() {
-            return Err(Exit::error(format!("{}: a page size of {} bytes is none", path.display(), meta.page_size)));
+            return Err(Exit::error(format!("{}: invalid page size of {} bytes", path.display(), meta.page_size)));
         }
         self.page_size = meta.page_size.into();
         self.end = meta.end;
-        // What a few walks over all pages of the file ask for.
+        // Allow enough reads for several walks over the whole file.
         self.left.set(8 * (self.bytes / self.page_size) + 4 * BEHIND_MAX);
         Ok(self)
     }
@@ -261,10 +259,10 @@ impl Raw {
         Meta::of_page(&bytes).ok_or_else(|| "EOF".to_owned())
     }
 
-    /// A meta page's content, sound or not; the second one stands where the first one's page size says.
+    /// Reads meta page 0 or 1 without validating it. Page 1 is located with the page size from page 0.
     ///
     /// # Errors
-    /// The file ends before it.
+    /// Fails if the file is too short.
     pub fn meta(&self, which: u64) -> Result<Meta, String> {
         match which {
             0 => self.meta_at(0),
@@ -272,7 +270,7 @@ impl Raw {
         }
     }
 
-    /// The newest sound meta, and its page.
+    /// Returns the page ID and contents of the newest valid meta page.
     pub fn newest(&self) -> Option<(u64, Meta)> {
         let sound = |which| self.meta(which).ok().filter(|meta| meta.fault().is_none()).map(|meta| (which, meta));
         let (first, second) = (sound(0), sound(1));
@@ -282,28 +280,28 @@ impl Raw {
         first
     }
 
-    /// Where walks over all pages end: at the high-water mark, but not far behind the file's end, whatever a damaged meta says.
+    /// Returns the page ID at which full scans stop. This is the high-water mark, capped near the end of the file in case the meta page is corrupted.
     pub fn walk_end(&self) -> u64 {
         self.end.min((self.bytes / self.page_size).saturating_add(BEHIND_MAX))
     }
 
-    /// A page with its overflow pages.
+    /// Reads a page including its overflow pages.
     ///
     /// # Errors
-    /// The file ends before it, or what lies there is another page, or one that can't be so large.
+    /// Fails if the page is past the end of the file, has the wrong ID or has an impossible overflow count.
     pub fn page(&self, id: u64) -> Result<Page, String> {
         match self.left.get().checked_sub(1) {
             Some(left) => self.left.set(left),
-            None => return Err("pages are asked for again and again: they refer to one another in a circle".into()),
+            None => return Err("page read limit exceeded: the page references form a cycle".into()),
         }
         let at = id.checked_mul(self.page_size).ok_or("EOF")?;
-        // At most a MiB.
+        // The cast is safe, because the page size is at most 1 MiB.
         let page = Page::new(self.read(at, self.page_size as usize)?)?;
         if page.id() != id {
             return Err(format!("error: invalid value due to unexpected Page id: {} != {id}", page.id()));
         }
         let overflow = page.overflow();
-        // Without the two metas and the page itself.
+        // Subtract the two meta pages and this page.
         if overflow >= self.end.saturating_sub(3) && overflow > 0 {
             return Err(format!(
                 "error: invalid value, Page claims to have {overflow} overflow pages (>=hwm={}). Interrupting to avoid \
@@ -317,10 +315,10 @@ impl Raw {
         }
     }
 
-    /// The bytes of one page, whatever they are.
+    /// Reads the bytes of one page without validating them.
     ///
     /// # Errors
-    /// The file ends before them.
+    /// Fails if the page is past the end of the file.
     pub fn bytes_of(&self, id: u64) -> Result<Vec<u8>, String> {
         self.read(id.checked_mul(self.page_size).ok_or("EOF")?, self.page_size as usize)
     }

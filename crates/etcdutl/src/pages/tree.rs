@@ -1,20 +1,20 @@
-//! Trees of pages, and the buckets in them.
+//! Walks the B+trees and buckets of a raw bbolt file.
 
 use super::{Element, Kind, Page, Raw, word};
 use std::collections::BTreeSet;
 
-/// No sound tree is deeper, nor do buckets stand in one another more often.
+/// Maximum tree depth. A deeper tree is treated as corrupted.
 const DEPTH_MAX: usize = 64;
 
-/// Where a bucket's tree begins.
+/// The root of a bucket's tree.
 #[derive(Clone, Debug)]
 pub enum Root {
     Page(u64),
-    /// In the bucket's own record: a leaf.
+    /// A leaf page stored inline in the bucket's value.
     Inline(Page),
 }
 
-/// A bucket's record.
+/// A decoded bucket header.
 #[derive(Clone, Debug)]
 pub struct Bucket {
     pub root: Root,
@@ -22,19 +22,19 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// From a record's value.
+    /// Decodes a bucket from the value of its leaf element.
     ///
     /// # Errors
-    /// It is too short.
+    /// Fails if the value is too short.
     pub fn of_value(value: &[u8]) -> Result<Bucket, String> {
         let (Some(root), Some(sequence)) = (word(value, 0), word(value, 8)) else {
-            return Err(format!("a bucket's record has {} bytes of 16", value.len()));
+            return Err(format!("bucket header has {} bytes, expected 16", value.len()));
         };
         let root = if root == 0 { Root::Inline(Page::new(value[16..].to_vec())?) } else { Root::Page(root) };
         Ok(Bucket { root, sequence })
     }
 
-    /// The number of its root page; 0: it stands in its record.
+    /// Returns the ID of the root page, or 0 for an inline bucket.
     pub fn root_page(&self) -> u64 {
         match self.root {
             Root::Page(id) => id,
@@ -43,14 +43,14 @@ impl Bucket {
     }
 }
 
-/// What is called with each page of a tree, and the way to it, itself the last.
+/// Callback for a tree walk. Receives a page, or its read error, and the page IDs from the root down to that page.
 pub type Visit<'a> = &'a mut dyn FnMut(Result<&Page, String>, &[u64]) -> Result<(), String>;
 
 impl Raw {
-    /// Calls with every page of a tree, parents first; with a reason where one can't be read.
+    /// Visits every page of a tree, parents first. Unreadable pages are passed to `visit` as errors.
     ///
     /// # Errors
-    /// The call's own.
+    /// Returns the first error from `visit`.
     pub fn walk(&self, root: &Root, visit: Visit) -> Result<(), String> {
         match root {
             Root::Inline(page) => visit(Ok(page), &[0]),
@@ -81,34 +81,34 @@ impl Raw {
         Ok(())
     }
 
-    /// Calls with each element of a bucket's leaves.
+    /// Calls `visit` for each leaf element of a bucket.
     ///
     /// # Errors
-    /// A page that can't be read, or the call's own.
+    /// Fails if a page cannot be read or `visit` fails.
     pub fn each(&self, root: &Root, call: &mut dyn FnMut(Element) -> Result<(), String>) -> Result<(), String> {
         self.walk(root, &mut |page, way| {
             let page = page.map_err(|why| format!("page {}: {why}", way.last().copied().unwrap_or_default()))?;
             match page.kind() {
                 Kind::Leaf => (0..page.count()).try_for_each(|index| call(page.element(index)?)),
                 Kind::Branch => Ok(()),
-                other => Err(format!("page {}: a page of type {other} stands in a tree", page.id())),
+                other => Err(format!("page {}: unexpected page type {other} in a tree", page.id())),
             }
         })
     }
 
-    /// The file's outermost bucket.
+    /// Returns the root bucket, which contains all top-level buckets.
     ///
     /// # Errors
-    /// No meta is sound.
+    /// Fails if neither meta page is valid.
     pub fn outermost(&self) -> Result<Bucket, String> {
         let (_, meta) = self.newest().ok_or("invalid database")?;
         Ok(Bucket { root: Root::Page(meta.root), sequence: meta.sequence })
     }
 
-    /// The bucket with these names, each in the one before.
+    /// Looks up a nested bucket by its path of names.
     ///
     /// # Errors
-    /// There is none, or a page can't be read.
+    /// Fails if the bucket does not exist or a page cannot be read.
     pub fn bucket(&self, names: &[Vec<u8>]) -> Result<Bucket, String> {
         names.iter().try_fold(self.outermost()?, |outer, name| {
             let mut found = None;
@@ -122,10 +122,10 @@ impl Raw {
         })
     }
 
-    /// The buckets in a bucket: names and records.
+    /// Returns the names and headers of a bucket's direct child buckets.
     ///
     /// # Errors
-    /// A page or a record can't be read.
+    /// Fails if a page or a bucket header cannot be read.
     pub fn buckets_in(&self, root: &Root) -> Result<Vec<(Vec<u8>, Bucket)>, String> {
         let mut buckets = Vec::new();
         self.each(root, &mut |element| {
@@ -137,10 +137,10 @@ impl Raw {
         Ok(buckets)
     }
 
-    /// Pages that the trees of all buckets are made of.
+    /// Returns the IDs of all pages reachable from the root bucket.
     ///
     /// # Errors
-    /// A page can't be read.
+    /// Fails if a page cannot be read.
     pub fn used(&self) -> Result<BTreeSet<u64>, String> {
         let mut used = BTreeSet::new();
         let mut waiting = vec![self.outermost()?.root];

@@ -1,4 +1,4 @@
-//! The new member's files: the database, with what its log has besides, as if a snapshot of that were restored.
+//! Creates the recovered member: copies the database, applies the remaining WAL entries, and restores the result like a database snapshot.
 
 use crate::log;
 use crate::restore::Plan;
@@ -11,27 +11,27 @@ use std::fs::File;
 use std::path::Path;
 use store::{Options, Store};
 
-/// Changes are written when they have this size, bytes.
+/// Size of unflushed changes at which they are written to the database, in bytes.
 const WRITE_BYTES: usize = 16 << 20;
-/// Budget of the page cache, bytes.
+/// Size of the page cache, in bytes.
 const CACHE_BYTES: usize = 64 << 20;
-/// What a cluster of etcd's allows unless its flags say otherwise: entries mean the same here as they did there.
+/// etcd's default `--max-learners`, so that replayed entries have the same effect as in a default cluster.
 const LEARNERS_MAX: usize = 1;
-/// The shortest lease with etcd's own election timeout, seconds.
+/// Minimum lease TTL with etcd's default election timeout, in seconds.
 const LEASE_TTL_MIN: i64 = 2;
 
-/// Makes a new cluster's member of the files of an old one's.
+/// Creates a member of a new cluster from the files of the old member `best`.
 pub fn make(best: &Standing, plan: &Plan) -> Result<(), Exit> {
     let path = best.dir.join("member/snap/db");
     let failed = |e: std::io::Error| Exit::error(format!("{}: {}", path.display(), go::os_text(&e)));
-    // Locked for as long as `best` lives.
+    // `best` holds the lock on this file during the copy.
     let mut source = File::open(&path).map_err(failed)?;
     plan.copy(&mut source, best.db.size())?;
     apply(best, &plan.database())?;
     plan.found()
 }
 
-/// Applies what the log has and the database lacks.
+/// Applies the WAL entries that the database has not applied yet.
 fn apply(best: &Standing, path: &Path) -> Result<(), Exit> {
     let options = Options {
         cache_bytes: CACHE_BYTES,
@@ -46,7 +46,7 @@ fn apply(best: &Standing, path: &Path) -> Result<(), Exit> {
             EntryKind::Normal => drop(store.apply(entry).map_err(Exit::error)?),
             EntryKind::ConfChange => drop(store.apply_conf_change(entry).map_err(Exit::error)?),
             EntryKind::ConfChangeV2 => {
-                return Err(Exit::error(format!("log entry {} is of a kind that etcd never writes", entry.index)));
+                return Err(Exit::error(format!("WAL entry {} has type ConfChangeV2, which etcd never writes", entry.index)));
             }
         }
         if store.overlay_bytes() > WRITE_BYTES {
@@ -58,14 +58,14 @@ fn apply(best: &Standing, path: &Path) -> Result<(), Exit> {
     if !missing.is_empty() {
         let path = log_string(&path.display().to_string());
         let fields = [("path", path), ("first-index", first.to_string()), ("last-index", last.to_string())];
-        log::info("recover/make.rs", "applied the rest of the log", &fields);
+        log::info("recover/create.rs", "applied remaining WAL entries", &fields);
     }
     Ok(())
 }
 
-/// Writes what was applied into the file.
+/// Flushes the applied changes to the database file.
 fn write(store: &mut Store) -> Result<(), Exit> {
-    // What watchers would be told, and nobody here asks for.
+    // Discard the watch events, because there are no watchers.
     drop(store.publish());
     let Some(mut checkpoint) = store.freeze() else { return Ok(()) };
     checkpoint.run(&|_| ()).map_err(Exit::error)?;

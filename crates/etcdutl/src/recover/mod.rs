@@ -1,14 +1,12 @@
-//! `recover`: of what is left of a cluster's members, finds the one that has most, says what would be lost, and makes of it
-//! the first member of a new cluster.
+//! The `recover` command. Finds the most up-to-date of a cluster's surviving data directories, reports what would be lost, and creates the first member of a new cluster from it.
 //!
 //! ```text
-//! directories ─► logs, databases ─► order by (term, index) ─► report          the files that are there stay as they are
-//!                                   the first one's database + the rest of its log ─► as from a snapshot ─► --data-dir
+//! directories ─► WALs, databases ─► sort by (term, index) ─► report     (inputs are not modified)
+//!                best database + its unapplied entries ─► snapshot restore ─► --data-dir
 //! ```
-//! Why that order: an entry is committed once a quorum's logs hold it, and who leads later has it (Raft §5.4). So among the
-//! logs of a quorum the one with the highest last (term, index) holds everything that was acknowledged; with fewer, what only
-//! the others had is gone. A log that is damaged inside counts for no quorum: it has lost what its member acknowledged.
-//! All entries of that log are kept, also those it does not know to be committed: a log learns of a commit with what follows it.
+//! An entry is committed once a quorum has it, and every later leader has it too (Raft §5.4). Among the logs of a quorum, the one with the highest last (term, index) therefore holds every acknowledged write. With less than a quorum, entries that only the missing members had are lost. A WAL that is corrupted in the middle does not count toward the quorum, because it has lost entries that its member acknowledged.
+//!
+//! All entries of the chosen WAL are kept, even those past its commit index, because the commit index is only recorded with later writes.
 
 mod make;
 mod report;
@@ -19,15 +17,14 @@ use crate::{Format, file};
 use cobra::{Call, Exit, Flag, Kind, tell};
 use std::path::Path;
 
-/// Flags of `recover`: a restore's, but for the snapshot's checksum.
+/// Flags of `recover`: those of `snapshot restore` that do not concern the snapshot file.
 pub static FLAGS: &[Flag] = &[
-    Flag::new("data-dir", Kind::Text, "", "directory to make; without it, nothing is made and the report is all"),
+    Flag::new("data-dir", Kind::Text, "", "Path to the output data directory (if not set, only print the report)"),
     Flag::new(
         "wal-dir",
         Kind::Text,
         "",
-        "directory to make for the new member's log (default: inside --data-dir); where a log lies that is left, \
-         DATA-DIR=WAL-DIR says",
+        "Path to the output WAL directory (use --data-dir if none given). For an input WAL directory, use DATA-DIR=WAL-DIR",
     ),
     RESTORE[2],
     RESTORE[3],
@@ -37,16 +34,16 @@ pub static FLAGS: &[Flag] = &[
     RESTORE[9],
 ];
 
-/// What was found in a directory, or why it can't be used.
+/// An input data directory, with its state or the reason why it is unusable.
 struct Found {
     dir: String,
-    /// Where its log lies, if not in there.
+    /// The WAL directory, if it is outside the data directory.
     wal_dir: Option<String>,
     standing: Result<Standing, String>,
 }
 
 impl Found {
-    /// As it is typed: `DIR`, or `DIR=WAL-DIR`.
+    /// Formats the directory as a command line argument: `DIR` or `DIR=WAL-DIR`.
     fn typed(&self) -> String {
         match &self.wal_dir {
             Some(wal_dir) => format!("{}={wal_dir}", self.dir),
@@ -55,7 +52,7 @@ impl Found {
     }
 }
 
-/// Takes apart what is typed. A directory that is called so is one.
+/// Splits a `DIR[=WAL-DIR]` argument. An existing path that contains `=` is not split.
 fn place(word: &str) -> (String, Option<String>) {
     match word.split_once('=') {
         Some((dir, wal_dir)) if !Path::new(word).exists() => (dir.to_owned(), Some(wal_dir.to_owned())),
@@ -63,13 +60,13 @@ fn place(word: &str) -> (String, Option<String>) {
     }
 }
 
-/// All that was found, and what follows from it.
+/// The ranked input directories and the number of voters that they cover.
 struct Finding {
-    /// The most advanced one first, those that can't be used last.
+    /// Input directories, with the most up-to-date first and unusable ones last.
     found: Vec<Found>,
-    /// Voters of the cluster, as the most advanced one has it.
+    /// Number of voters, according to the most up-to-date directory.
     voters: usize,
-    /// How many of them have a usable directory here, with a whole log.
+    /// Number of voters that have a usable input directory with an intact WAL.
     present: usize,
 }
 
@@ -83,11 +80,11 @@ impl Finding {
     }
 }
 
-/// `recover DIR…`.
+/// Runs `recover DIR…`.
 pub fn run(call: &mut Call) -> Result<(), Exit> {
     let format = Format::from_flags(&call.given)?;
     if call.args().is_empty() {
-        return Err(Exit::arguments("recover requires the data directories that are left, at least one"));
+        return Err(Exit::arguments("recover requires the data directories of the surviving members as arguments"));
     }
     let finding = look(call)?;
     report::print(&finding, format)?;
@@ -108,7 +105,7 @@ pub fn run(call: &mut Call) -> Result<(), Exit> {
     Ok(())
 }
 
-/// Reads all directories.
+/// Reads and ranks all input directories.
 fn look(call: &Call) -> Result<Finding, Exit> {
     let patience = file::lock_timeout(call);
     let mut found: Vec<Found> = (0..call.args().len())
@@ -128,14 +125,14 @@ fn look(call: &Call) -> Result<Finding, Exit> {
     Ok(Finding { voters: voters.len(), present, found })
 }
 
-/// Logs of different clusters have nothing in common.
+/// Fails if the directories belong to different clusters, because their logs cannot be compared.
 fn one_cluster(found: &[Found]) -> Result<(), Exit> {
     let mut usable = found.iter().filter_map(|found| found.standing.as_ref().ok());
     let Some(first) = usable.next() else { return Ok(()) };
     match usable.find(|other| other.cluster != first.cluster) {
         None => Ok(()),
         Some(other) => Err(Exit::error(format!(
-            "{} belongs to cluster {:x} and {} to cluster {:x}: give directories of one cluster",
+            "{} belongs to cluster {:x} and {} to cluster {:x}: pass directories of one cluster",
             first.dir.display(),
             first.cluster,
             other.dir.display(),

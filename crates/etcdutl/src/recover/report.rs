@@ -1,41 +1,41 @@
-//! What is told before anything is made.
+//! The report that `recover` prints before it creates anything.
 
 use super::{Finding, Found};
 use crate::standing::Standing;
 use crate::{Format, table};
 use cobra::{Exit, print_line, tell};
 
-/// Entries of a log that the most advanced one lacks, or has others for: how many, the first index and the last.
+/// Finds the entries of `other` that are missing from `best` or conflict with it. Returns their count, first index and last index.
 fn lacking(best: &Standing, other: &Standing) -> Option<(usize, u64, u64)> {
-    // What lies before its first entry, a log's snapshot vouches for.
+    // Entries covered by the raft snapshot of `best` are not compared.
     let differs = |index: u64, term: u64| index > best.snapshot.1 && best.term_at(index) != Some(term);
     let others: Vec<u64> =
         other.entries.iter().filter(|entry| differs(entry.index, entry.term)).map(|entry| entry.index).collect();
     Some((others.len(), *others.first()?, *others.last()?))
 }
 
-/// Whether the best log does not reach back to where this one ends: nothing can be said of what is between.
+/// Returns whether `other` ends before the raft snapshot of `best`, so that their logs cannot be compared.
 fn is_far_behind(best: &Standing, other: &Standing) -> bool {
     other.last().1 < best.snapshot.1
 }
 
 fn remark(finding: &Finding, at: usize) -> String {
     let (Some(best), Some(Found { standing: Ok(here), .. })) = (finding.best(), finding.found.get(at)) else {
-        return "can't be used".into();
+        return "unusable".into();
     };
     let mut words = Vec::new();
     if at == 0 {
-        words.push("has most".to_owned());
+        words.push("most up to date".to_owned());
     } else if here.last() == best.last() {
-        words.push("has as much".to_owned());
+        words.push("equally up to date".to_owned());
     } else if is_far_behind(best, here) {
-        words.push("is far behind".to_owned());
+        words.push("far behind".to_owned());
     }
     if let Some((count, first, last)) = lacking(best, here) {
-        words.push(format!("has {count} entries that the first lacks, indexes {first} to {last}"));
+        words.push(format!("has {count} entries not in the first directory, indexes {first} to {last}"));
     }
     if let Some(damage) = &here.damage {
-        words.push(format!("its log is damaged: it lacks indexes {} to {}", here.last().1 + 1, damage.commit));
+        words.push(format!("WAL is damaged: indexes {} to {} are missing", here.last().1 + 1, damage.commit));
     }
     match best.members.get(&here.member) {
         None => words.push("was removed from the cluster".to_owned()),
@@ -54,7 +54,7 @@ fn cells(finding: &Finding, at: usize) -> Vec<String> {
     match &found.standing {
         Err(why) => {
             cells.resize(HEADERS.len() - 1, String::new());
-            cells.push(format!("can't be used: {why}"));
+            cells.push(format!("unusable: {why}"));
         }
         Ok(standing) => {
             let ((term, index), name) = (standing.last(), standing.name().to_owned());
@@ -66,14 +66,14 @@ fn cells(finding: &Finding, at: usize) -> Vec<String> {
     cells
 }
 
-/// What each damaged log lacks. Its directory counts for no quorum.
+/// Describes each damaged WAL and the entries that it has lost. Such a directory does not count toward the quorum.
 fn damages(finding: &Finding) -> String {
     let Some((_, best)) = finding.best().map(Standing::last) else { return String::new() };
     let mut text = String::new();
     for found in &finding.found {
         let Ok(Standing { damage: Some(damage), .. }) = &found.standing else { continue };
         text += &format!(
-            " {} does not count: its log is damaged, or was cut short by a power failure ({} at offset {}), and entries up to index {} were committed.",
+            " {} does not count toward the quorum: its WAL is damaged or was truncated by a power failure ({} at offset {}), and entries up to index {} were committed.",
             found.dir,
             damage.path.display(),
             damage.offset,
@@ -86,37 +86,35 @@ fn damages(finding: &Finding) -> String {
     text
 }
 
-/// What would be lost, in a sentence or two.
+/// Describes what data the recovery would lose.
 fn loss(finding: &Finding) -> String {
     let Some(best) = finding.best() else { return "No directory can be used.".into() };
     let (Finding { voters, present, .. }, (term, index)) = (finding, best.last());
     let missing = voters.saturating_sub(*present);
     let damages = damages(finding);
-    let (whole, gone) = if damages.is_empty() { ("", "missing") } else { (" with a whole log", "missing or damaged") };
+    let (whole, gone) = if damages.is_empty() { ("", "missing") } else { (" with an intact WAL", "missing or damaged") };
     let mut text = match finding.is_quorum() {
         true => format!(
-            "{present} of {voters} voters are here{whole}, a quorum: the first directory has everything that was acknowledged."
+            "{present} of {voters} voters are present{whole} (quorum): the first directory has all acknowledged writes."
         ),
         false => format!(
-            "{present} of {voters} voters are here{whole}, no quorum: what was acknowledged with the {missing} that are {gone}, \
-             behind term {term}, index {index}, would be lost."
+            "{present} of {voters} voters are present{whole} (no quorum, {missing} {gone}): any writes acknowledged after term {term}, index {index} would be lost."
         ),
     };
     text += &damages;
     let lacked = finding.found.iter().skip(1).filter_map(|found| {
         let (count, first, last) = lacking(best, found.standing.as_ref().ok()?)?;
-        Some(format!(" {} has {count} entries, indexes {first} to {last}, that would be left out", found.dir))
+        Some(format!(" {} has {count} entries, indexes {first} to {last}, that would be discarded", found.dir))
     });
     let why = match finding.is_quorum() {
         true => ": they were never committed.",
-        false => ": a leader had replaced them, so they were never committed.",
+        false => ": a later leader replaced them, so they were never committed.",
     };
     lacked.for_each(|lacked| text += &(lacked + why));
     if present < voters && best.entries.iter().any(|entry| entry.index > best.state.commit) {
         let unknown = index - best.state.commit;
         text += &format!(
-            " Its last {unknown} entries may not have been committed: they would be kept, for a log learns of that with what \
-             follows."
+            " The last {unknown} entries of the first directory may not have been committed. They would be kept, because the commit index in a WAL can lag."
         );
     }
     text
@@ -170,15 +168,12 @@ fn json(finding: &Finding) -> String {
     .to_string()
 }
 
-/// What to type next.
+/// Prints the commands that complete the recovery.
 pub fn next(finding: &Finding) {
     let (Some(best), Some(found)) = (finding.best(), finding.found.first()) else { return };
     let name = if best.name().is_empty() { "default" } else { best.name() };
     tell(format!(
-        "Nothing was made. To found a new cluster with it: etcdutl recover {} --data-dir NEW-DIR --name {name} \
-         --initial-cluster {name}=URL --initial-advertise-peer-urls URL --bump-revision 1000000000 --mark-compacted\n\
-         Then start etcd with that --data-dir and --name, and add the other members, with empty directories, by etcdctl \
-         member add.",
+        "No files were written. To create a new cluster, run: etcdutl recover {} --data-dir NEW-DIR --name {name} --initial-cluster {name}=URL --initial-advertise-peer-urls URL --bump-revision 1000000000 --mark-compacted\nThen start etcd with that --data-dir and --name, and use etcdctl member add to add the other members with empty data directories.",
         found.typed()
     ));
 }
@@ -191,7 +186,7 @@ mod tests {
     use std::collections::BTreeMap;
     use std::path::Path;
 
-    /// A member of a cluster of three whose log has entries of these terms, and knows this commit index.
+    /// Builds one member of a three-member cluster, with entries of the given terms and the given commit index.
     fn standing(member: u64, terms: &[u64], commit: u64) -> Found {
         let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
         let db = bolt::Db::open(disk.shared(), Path::new("/db"), bolt::Options::default()).unwrap();
@@ -221,14 +216,13 @@ mod tests {
 
     #[test]
     fn entries_that_a_later_leader_replaced_are_told() {
-        // The second one led in term 2, alone; the first one has what the leader of term 3 wrote.
+        // Member 2 was an isolated leader in term 2. Member 1 has the entry from the leader of term 3.
         let finding = finding(vec![standing(1, &[1, 1, 3], 3), standing(2, &[1, 1, 2, 2, 2], 2)]);
-        assert_eq!(remark(&finding, 0), "has most");
-        assert_eq!(remark(&finding, 1), "has 3 entries that the first lacks, indexes 3 to 5");
+        assert_eq!(remark(&finding, 0), "most up to date");
+        assert_eq!(remark(&finding, 1), "has 3 entries not in the first directory, indexes 3 to 5");
         assert_eq!(
             loss(&finding),
-            "2 of 3 voters are here, a quorum: the first directory has everything that was acknowledged. m2 has 3 entries, \
-             indexes 3 to 5, that would be left out: they were never committed."
+            "2 of 3 voters are present (quorum): the first directory has all acknowledged writes. m2 has 3 entries, indexes 3 to 5, that would be discarded: they were never committed."
         );
     }
 
@@ -237,10 +231,10 @@ mod tests {
         let finding = finding(vec![standing(1, &[1, 1, 1], 1)]);
         let text = loss(&finding);
         assert!(
-            text.starts_with("1 of 3 voters are here, no quorum: what was acknowledged with the 2 that are missing, ")
+            text.starts_with("1 of 3 voters are present (no quorum, 2 missing): ")
         );
         assert!(
-            text.contains("behind term 1, index 3, would be lost. Its last 2 entries may not have been committed"),
+            text.contains("after term 1, index 3 would be lost. The last 2 entries of the first directory may not"),
             "{text}"
         );
     }
@@ -251,15 +245,12 @@ mod tests {
         let damage = wal::Behind { path: "m1/0.wal".into(), offset: 640, commit: 5 };
         damaged.standing.as_mut().unwrap().damage = Some(damage);
         let mut finding = Finding { found: vec![damaged], voters: 1, present: 0 };
-        assert_eq!(remark(&finding, 0), "has most; its log is damaged: it lacks indexes 4 to 5");
+        assert_eq!(remark(&finding, 0), "most up to date; WAL is damaged: indexes 4 to 5 are missing");
         assert_eq!(
             loss(&finding),
-            "0 of 1 voters are here with a whole log, no quorum: what was acknowledged with the 1 that are missing or damaged, \
-             behind term 1, index 3, would be lost. m1 does not count: its log is damaged, or was cut short by a power \
-             failure (m1/0.wal at offset 640), and \
-             entries up to index 5 were committed. Indexes 4 to 5 would be lost."
+            "0 of 1 voters are present with an intact WAL (no quorum, 1 missing or damaged): any writes acknowledged after term 1, index 3 would be lost. m1 does not count toward the quorum: its WAL is damaged or was truncated by a power failure (m1/0.wal at offset 640), and entries up to index 5 were committed. Indexes 4 to 5 would be lost."
         );
-        // Others have them.
+        // Nothing is lost if another member has those entries.
         finding.found.insert(0, standing(2, &[1; 5], 5));
         assert!(loss(&finding).ends_with("entries up to index 5 were committed."), "{}", loss(&finding));
     }
@@ -267,7 +258,7 @@ mod tests {
     #[test]
     fn who_has_as_much_lacks_nothing() {
         let finding = finding(vec![standing(1, &[1, 2], 2), standing(2, &[1, 2], 1), standing(3, &[1], 1)]);
-        assert_eq!((remark(&finding, 1), remark(&finding, 2)), ("has as much".into(), String::new()));
-        assert!(!loss(&finding).contains("left out"));
+        assert_eq!((remark(&finding, 1), remark(&finding, 2)), ("equally up to date".into(), String::new()));
+        assert!(!loss(&finding).contains("discarded"));
     }
 }

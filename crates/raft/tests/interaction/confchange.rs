@@ -1,11 +1,11 @@
-//! Replays the scripts on configuration changes.
+//! Runs etcd-io/raft's data-driven tests for configuration changes.
 
 use crate::describe::parse_changes;
 use crate::script::{Command, Driven};
 use raft::confchange::Changer;
 use raft::tracker::Tracker;
 
-/// One configuration; each command is one index further.
+/// The configuration under test. The log index increases by one with each command.
 pub struct Changes {
     tracker: Tracker,
     index: u64,

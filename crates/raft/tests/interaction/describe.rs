@@ -1,4 +1,4 @@
-//! Messages, entries and Readys in the words of the transcripts.
+//! Formats messages, entries and `Ready` values as they appear in etcd-io/raft's test data.
 
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, HardState, Message, Snapshot};
 use raft::confchange::{ConfChangeV2, Single};
@@ -14,7 +14,7 @@ fn node(id: u64) -> String {
     }
 }
 
-/// One line, or several if there are several entries, a snapshot or responses.
+/// Formats a message. The result spans several lines if it has multiple entries, a raft snapshot or responses.
 pub fn message(m: &Message) -> String {
     let (from, to, kind) = (node(m.from), node(m.to), m.kind.as_str_name());
     let mut text = format!("{from}->{to} {kind} Term:{} Log:{}/{}", m.term, m.log_term, m.index);
@@ -66,7 +66,7 @@ pub fn entry(e: &Entry) -> String {
     format!("{}/{} {kind} {data}", e.term, e.index).trim_end().to_owned()
 }
 
-/// `v1 l2 r3`
+/// Formats conf changes in the short notation `v1 l2 r3` (voter, learner, remove).
 fn changes(changes: &[Single]) -> String {
     let letter = |kind| match kind {
         ConfChangeKind::AddNode => 'v',
@@ -77,7 +77,7 @@ fn changes(changes: &[Single]) -> String {
     changes.iter().map(|c| format!("{}{}", letter(c.kind), c.node_id)).collect::<Vec<_>>().join(" ")
 }
 
-/// The inverse of what entries are shown as.
+/// Parses conf changes in the short notation `v1 l2 r3` (voter, learner, remove).
 pub fn parse_changes<'a>(words: impl Iterator<Item = &'a str>) -> Vec<Single> {
     let kind = |letter: &str| match letter {
         "v" => ConfChangeKind::AddNode,
@@ -110,7 +110,7 @@ fn hard_state(state: &HardState) -> String {
     format!("Term:{}{vote} Commit:{}", state.term, state.commit)
 }
 
-/// A Ready, whether its work stands in it or in its messages.
+/// Formats a `Ready`, including the work carried by its asynchronous storage messages.
 pub fn ready(ready: &Ready) -> String {
     let to = |id| ready.messages.iter().find(move |m| m.to == id);
     let mut ready = ready.clone();

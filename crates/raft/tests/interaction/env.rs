@@ -1,4 +1,4 @@
-//! A cluster in a test tube: nodes, messages under way, and threads that run only when a script says so.
+//! The interaction test environment: a cluster in which messages are delivered and storage threads run only on a script's command.
 
 use crate::describe;
 use crate::script::{Command, Driven};
@@ -13,13 +13,13 @@ const HEARTBEAT_TICK: usize = 1;
 struct Node {
     raw: RawNode,
     asynchronous: bool,
-    /// What the append thread wrote; the core's own copy follows with the completion.
+    /// The log as written by the append thread. The node's own storage is updated when it receives the response.
     disk: MemoryStorage,
     append_work: VecDeque<Message>,
     apply_work: VecDeque<Message>,
 }
 
-/// See the module's page.
+/// The nodes, in-flight messages and captured output of one interaction test.
 #[derive(Default)]
 pub struct Env {
     nodes: Vec<Node>,
@@ -29,10 +29,10 @@ pub struct Env {
     verbosity: Verbosity,
 }
 
-/// What of the output is wanted.
+/// Selects which output is captured.
 #[derive(Clone, Copy, Default)]
 enum Verbosity {
-    /// Not even what commands print.
+    /// Suppresses both log messages and command output.
     Nothing,
     From(LogLevel),
     #[default]
@@ -71,8 +71,8 @@ impl Env {
             "tick-election" => self.tick(ids[0], ELECTION_TICK),
             "tick-heartbeat" => self.tick(ids[0], HEARTBEAT_TICK),
             "transfer-leadership" => {
-                let to = c.number("to").expect("to whom");
-                self.with(c.number("from").expect("from whom"), |raw| raw.transfer_leader(to));
+                let to = c.number("to").expect("missing argument: to");
+                self.with(c.number("from").expect("missing argument: from"), |raw| raw.transfer_leader(to));
             }
             "forget-leader" => self.with(ids[0], RawNode::forget_leader),
             "send-snapshot" => self.send_snapshot(ids[0], ids[1]),
@@ -94,7 +94,7 @@ impl Env {
         &mut self.nodes[id as usize - 1]
     }
 
-    /// Does something to a node and shows what it had to say.
+    /// Runs `action` on a node and prints the log messages that it emitted.
     fn with<R>(&mut self, id: u64, what: impl FnOnce(&mut RawNode) -> R) -> R {
         let result = what(&mut self.node(id).raw);
         for line in self.node(id).raw.take_logs() {
@@ -274,7 +274,7 @@ impl Env {
         }
     }
 
-    /// Messages for `to`; local ones are never lost.
+    /// Returns whether `m` is addressed to `to` and matches `kind`. Local messages are never selected for dropping.
     fn is_for(m: &Message, to: u64, kind: Option<MessageType>, dropping: bool) -> bool {
         let local = |id| id == LOCAL_APPEND_THREAD || id == LOCAL_APPLY_THREAD;
         let is_local = m.from == m.to || local(m.from) || local(m.to);
@@ -386,7 +386,7 @@ impl Env {
         self.verbosity = before;
     }
 
-    /// Everything that can be done now, kind of work by kind of work; says whether there was any.
+    /// Runs one round of Ready handling, message delivery, appends and applies. Returns whether there was any work.
     fn round(&mut self, ids: &[u64]) -> bool {
         let mut busy = false;
         let mut phase = |env: &mut Env, title: &str, has: fn(&Env, u64) -> bool, work: fn(&mut Env, u64)| {
@@ -447,7 +447,7 @@ fn write(disk: &mut MemoryStorage, snapshot: Option<Snapshot>, entries: &[Entry]
     disk.append(entries);
 }
 
-/// The core's completion of an apply names the last entry only; the transcripts show all that were applied.
+/// Copies all applied entries into each `MsgStorageApplyResp`, as the test data expects. This crate includes only the last entry.
 fn complete_applies(ready: &mut Ready) {
     for m in ready.messages.iter_mut().filter(|m| m.to == LOCAL_APPLY_THREAD) {
         m.responses.iter_mut().for_each(|r| r.entries = m.entries.clone());

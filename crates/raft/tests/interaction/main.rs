@@ -1,4 +1,4 @@
-//! Replays etcd raft's scripts (see `../ORIGIN.md`) and compares every line of their output.
+//! Runs etcd-io/raft's data-driven tests (see `../ORIGIN.md`) and compares every line of output.
 
 mod confchange;
 mod describe;
@@ -8,7 +8,7 @@ mod script;
 
 use script::Folder;
 
-/// Every transcript, line by line: messages, Readys, log lines, states.
+/// Messages, `Ready` contents, log output and states must match etcd-io/raft's test data exactly.
 #[test]
 fn interaction_transcripts_replay_line_by_line() {
     Folder { path: "tests/testdata", left_out: &[] }.run(env::Env::default);

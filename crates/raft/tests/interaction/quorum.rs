@@ -1,11 +1,11 @@
-//! Replays the scripts on majorities.
+//! Runs etcd-io/raft's data-driven tests for quorums.
 
 use crate::script::{Command, Driven};
 use raft::quorum::{JointConfig, MajorityConfig, VoteResult};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-/// Majorities remember nothing between commands.
+/// Runs quorum test commands, which share no state.
 pub struct Quorums;
 
 impl Driven for Quorums {
@@ -26,7 +26,7 @@ impl Driven for Quorums {
     }
 }
 
-/// Values are given to voters in the order in which a script first names them.
+/// Returns the voters in order of first mention, which is the order in which a command lists their values.
 fn mentioned(c: &Command, voters: &[u64]) -> Vec<u64> {
     let named = c.values("cfg").iter().chain(c.values("cfgj")).filter_map(|id| id.parse().ok());
     let mut order: Vec<u64> = Vec::new();
@@ -40,12 +40,12 @@ fn mentioned(c: &Command, voters: &[u64]) -> Vec<u64> {
 }
 
 fn acks(voters: &[u64], values: &[String]) -> BTreeMap<u64, u64> {
-    assert_eq!(voters.len(), values.len(), "one index a voter");
+    assert_eq!(voters.len(), values.len(), "expected one index per voter");
     voters.iter().zip(values).filter_map(|(id, v)| Some((*id, v.parse().ok()?))).collect()
 }
 
 fn votes(voters: &[u64], values: &[String]) -> BTreeMap<u64, bool> {
-    assert_eq!(voters.len(), values.len(), "one vote a voter");
+    assert_eq!(voters.len(), values.len(), "expected one vote per voter");
     voters.iter().zip(values).filter(|(_, v)| *v != "_").map(|(id, v)| (*id, v == "y")).collect()
 }
 
@@ -53,15 +53,15 @@ fn committed(config: &JointConfig, joint: bool, acked: &BTreeMap<u64, u64>) -> S
     let ack = |id| acked.get(&id).copied();
     let index = config.committed_index(ack);
     if !joint {
-        assert_eq!(config.incoming.committed_index(ack), index, "half of a joint quorum is itself");
+        assert_eq!(config.incoming.committed_index(ack), index, "an empty outgoing set must not affect the commit index");
     }
     let swapped = JointConfig { incoming: config.outgoing.clone(), outgoing: config.incoming.clone() };
-    assert_eq!(swapped.committed_index(ack), index, "the halves are equal in rights");
-    assert_eq!(index, slow_committed(config, acked), "found by counting");
+    assert_eq!(swapped.committed_index(ack), index, "swapping the voter sets must not affect the commit index");
+    assert_eq!(index, slow_committed(config, acked), "the commit index must match the brute-force result");
     format!("{}{}\n", table(&config.ids(), acked), if index == u64::MAX { "∞".into() } else { index.to_string() })
 }
 
-/// The highest of all acknowledged indexes that both halves have a majority for.
+/// Computes the commit index by brute force: the highest index acknowledged by a majority of both voter sets.
 fn slow_committed(config: &JointConfig, acked: &BTreeMap<u64, u64>) -> u64 {
     if config.ids().is_empty() {
         return u64::MAX;
@@ -74,7 +74,7 @@ fn slow_committed(config: &JointConfig, acked: &BTreeMap<u64, u64>) -> u64 {
     acked.values().copied().filter(both).max().unwrap_or(0)
 }
 
-/// A bar for each voter, as long as there are voters behind it.
+/// Draws a bar for each voter, whose length is the number of voters with a lower acknowledged index.
 fn table(voters: &[u64], acked: &BTreeMap<u64, u64>) -> String {
     let n = voters.len();
     if n == 0 {

@@ -1,4 +1,4 @@
-//! Scripts of commands and their expected output.
+//! Parser and runner for data-driven test scripts, which list commands and their expected output.
 //!
 //! ```text
 //! # a comment
@@ -10,7 +10,7 @@
 
 use std::path::{Path, PathBuf};
 
-/// One command of a script.
+/// A script command with its arguments, input and expected output.
 pub struct Command {
     pub name: String,
     args: Vec<Arg>,
@@ -25,7 +25,7 @@ struct Arg {
 }
 
 impl Command {
-    /// Arguments without a value.
+    /// Returns the positional arguments, which have no `=value` part.
     pub fn positional(&self) -> impl Iterator<Item = &str> {
         self.args.iter().filter(|a| a.values.is_empty()).map(|a| a.key.as_str())
     }
@@ -38,7 +38,7 @@ impl Command {
         self.args.iter().any(|a| a.key == key)
     }
 
-    /// The values of an argument; none if it is absent.
+    /// Returns the values of argument `key`, or an empty slice if it is absent.
     pub fn values(&self, key: &str) -> &[String] {
         self.args.iter().find(|a| a.key == key).map_or(&[], |a| &a.values)
     }
@@ -60,35 +60,35 @@ impl Command {
     }
 }
 
-/// Something that a script drives.
+/// Executes script commands and returns their output.
 pub trait Driven {
     fn run(&mut self, command: &Command) -> String;
 }
 
-/// A folder of scripts. Those left out carry a reason, and must fail.
+/// A directory of test scripts. `expected_failures` lists the scripts that must fail, each with a reason.
 pub struct Folder {
     pub path: &'static str,
     pub left_out: &'static [(&'static str, &'static str)],
 }
 
 impl Folder {
-    /// Runs every script against a fresh `Driven`.
+    /// Runs every script with a new `CommandHandler`.
     ///
     /// # Panics
-    /// With all failures, if there are any.
+    /// Panics with a list of all failures, if there are any.
     pub fn run<D: Driven>(&self, fresh: impl Fn() -> D) {
         let mut failures = Vec::new();
         let paths = self.scripts();
         assert!(!paths.is_empty(), "no scripts in {}", self.path);
         for (name, _) in self.left_out {
-            assert!(paths.iter().any(|p| p.ends_with(name)), "{name} is left out, but there is no such script");
+            assert!(paths.iter().any(|p| p.ends_with(name)), "{name} is listed as an expected failure, but does not exist");
         }
         for path in paths {
             let failure = run_script(&path, fresh());
             let reason = self.left_out.iter().find(|(name, _)| path.ends_with(name));
             match (failure, reason) {
                 (Some(failure), None) => failures.push(failure),
-                (None, Some((name, _))) => failures.push(format!("{name} is left out, but it passes")),
+                (None, Some((name, _))) => failures.push(format!("{name} is listed as an expected failure, but passes")),
                 _ => {}
             }
         }
@@ -97,14 +97,14 @@ impl Folder {
 
     fn scripts(&self) -> Vec<PathBuf> {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(self.path);
-        let files = std::fs::read_dir(folder).expect("the folder is part of the repository");
+        let files = std::fs::read_dir(folder).expect("the test data directory exists");
         let mut paths: Vec<PathBuf> = files.map(|f| f.expect("a file").path()).collect();
         paths.sort();
         paths
     }
 }
 
-/// The first command whose output differs, with both outputs.
+/// Runs a script and describes the first command whose output differs from the expected output, if any.
 fn run_script(path: &Path, mut driven: impl Driven) -> Option<String> {
     let text = std::fs::read_to_string(path).expect("a script is text");
     for command in parse(&text) {

@@ -1,7 +1,6 @@
-//! One node of each kind on the bench, fed the same inputs: after each of them state, log and answers must be equal.
+//! Feeds the same inputs to one oxetcd node and one raft-rs node, and checks after each that their state, log and messages are equal.
 //!
-//! What peers say is made up, but consistent: a [`History`] of terms, each with a leader, a log and a commit index, such
-//! as raft's own rules allow. So the bench reaches states that a cluster seldom gets into.
+//! Peer messages are generated from a valid [`History`] of terms, each with a leader, a log and a commit index. This reaches states that a running cluster rarely does.
 
 use crate::member::{Done, ELECTION_TICK, Kind, Member, Settings, boot};
 use crate::{Random, disk::Disk, seeds};
@@ -10,16 +9,16 @@ use bytes::Bytes;
 use raft::Role;
 
 const OWN: u64 = 1;
-/// The one peer that would vote for the node, which so never wins.
+/// The only peer that grants votes, so that the node under test never wins an election.
 const FRIEND: u64 = 2;
 const SIZE: u64 = 5;
 
-/// One term's leader.
+/// The leader, log and commit index of one term.
 #[derive(Clone, Debug)]
 struct Reign {
     term: u64,
     leader: u64,
-    /// From index 1 on.
+    /// The leader's log, starting at index 1.
     log: Vec<Entry>,
     commit: u64,
 }
@@ -34,7 +33,7 @@ impl Reign {
     }
 }
 
-/// Reigns by ascending term: each one's log begins with all that was committed before it.
+/// A sequence of terms, in which each log starts with all entries committed in earlier terms.
 struct History(Vec<Reign>);
 
 impl History {
@@ -47,7 +46,7 @@ impl History {
                 Some(reign) => reign.log[..random.between(committed, reign.last()) as usize].to_vec(),
                 None => reigns.last().map_or(vec![], |r| r.log.clone()),
             };
-            // What an older log holds in place of committed entries is no heir's.
+            // The inherited log may conflict with entries committed since, so overwrite it with the committed prefix.
             if let Some(last) = reigns.last() {
                 log.splice(..committed as usize, last.log[..committed as usize].iter().cloned());
                 if log.windows(2).any(|w| w[0].term > w[1].term) {
@@ -70,13 +69,13 @@ impl History {
     }
 }
 
-/// Up to where a node's log is a reign's.
+/// Returns the highest index up to which the log on `disk` matches the leader's.
 fn agreed(disk: &Disk, reign: &Reign) -> u64 {
     let same = |index: &u64| disk.term(*index).is_none_or(|term| term == reign.term_at(*index));
     (1..=disk.last().min(reign.last())).take_while(same).last().unwrap_or(0)
 }
 
-/// Both nodes, and what led here.
+/// The two nodes under comparison, and the inputs that they have received.
 struct Pair {
     ours: Box<dyn Member>,
     theirs: Box<dyn Member>,
@@ -114,7 +113,7 @@ impl Pair {
         format!("{}, after {:#?}", self.place, &self.past[self.past.len().saturating_sub(8)..])
     }
 
-    /// Both do their work and are compared; answers what ours and the oracle's did.
+    /// Processes all pending work on both nodes, asserts that the results are equal, and returns the oxetcd and raft-rs outputs.
     fn work(&mut self, comparable: impl Fn(&Message) -> bool) -> (Done, Done) {
         let (ours, theirs) = (self.ours.work(), self.theirs.work());
         assert_eq!(self.ours.view(), self.theirs.view(), "{}", self.place());
@@ -128,7 +127,7 @@ impl Pair {
     }
 }
 
-/// By addressee, since the oracle's order is that of a hash map; contexts of heartbeats are each kind's own.
+/// Normalizes messages for comparison. Sorts them by recipient, because raft-rs iterates over a hash map, and clears the implementation-specific heartbeat contexts.
 fn canonical(messages: &[Message], comparable: impl Fn(&Message) -> bool) -> Vec<Message> {
     let mut messages: Vec<_> = messages.iter().filter(|m| comparable(m)).cloned().collect();
     messages.iter_mut().filter(|m| m.kind == MessageType::MsgHeartbeat).for_each(|m| m.context = Bytes::new());
@@ -138,13 +137,13 @@ fn canonical(messages: &[Message], comparable: impl Fn(&Message) -> bool) -> Vec
 
 fn conf(seed: u64) -> ConfState {
     match seed % 5 {
-        // A learner that is asked for votes, too.
+        // Make the node a learner, which still receives vote requests.
         4 => ConfState { voters: (2..=SIZE).collect(), learners: vec![OWN], ..ConfState::default() },
         _ => ConfState { voters: (1..=SIZE).collect(), ..ConfState::default() },
     }
 }
 
-/// What a node may hold that lived until some reign.
+/// Generates a plausible disk state for a node that has reached the given term.
 fn lived(random: &mut Random, reign: &Reign, conf: ConfState) -> Disk {
     let mut disk = Disk::new(conf);
     disk.entries = reign.log[..random.below(reign.last() + 1) as usize].to_vec();
@@ -153,7 +152,7 @@ fn lived(random: &mut Random, reign: &Reign, conf: ConfState) -> Disk {
     disk
 }
 
-/// Something that a peer says to a node that follows, or wants to lead.
+/// Generates a peer message for a follower or candidate.
 fn said(random: &mut Random, history: &History, now: u64, disk: &Disk) -> Message {
     use MessageType as T;
     let reign = history.any(random, now.saturating_sub(2));
@@ -191,7 +190,7 @@ fn said(random: &mut Random, history: &History, now: u64, disk: &Disk) -> Messag
         94..96 => base(T::MsgHeartbeatResp, stranger, term),
         96..98 => Message { entries: vec![request(random)], ..base(T::MsgProp, stranger, 0) },
         98 => Message { entries: vec![request(random)], ..base(T::MsgReadIndex, stranger, 0) },
-        // The oracle takes this index for a commit index, too: nothing new, then.
+        // raft-rs also treats the read index as a commit index, so use one that is already committed.
         _ => {
             let (index, entries) = (disk.hard_state.commit, vec![request(random)]);
             Message { index, entries, ..base(T::MsgReadIndexResp, from, term) }
@@ -254,7 +253,7 @@ fn follow(seed: u64, answers: &mut usize) {
     *answers += pair.answers;
 }
 
-/// Votes come in until the node leads.
+/// Creates both nodes and grants them votes. Returns `None` if they do not become leader.
 fn crowned(random: &mut Random, seed: u64) -> Option<Pair> {
     let conf = ConfState { voters: (1..=3 + seed % 2 * 2).collect(), learners: vec![6], ..ConfState::default() };
     let history = History::new(random, &conf);
@@ -277,12 +276,12 @@ fn crowned(random: &mut Random, seed: u64) -> Option<Pair> {
     (pair.ours.view().role == Role::Leader).then_some(pair)
 }
 
-/// How a commit index is passed on, and what goes through a full window, differs: by messages without entries.
+/// Returns false for an empty `MsgApp`. The implementations send these differently, to propagate the commit index and when the inflight window is full.
 fn replicates(m: &Message) -> bool {
     m.kind != MessageType::MsgApp || !m.entries.is_empty()
 }
 
-/// Something that a follower says to its leader, or a caller asks of it.
+/// Gives both leaders a random follower message or application call.
 fn asked(random: &mut Random, pair: &mut Pair, contexts: &[(u64, Bytes, Bytes)]) {
     use MessageType as T;
     let view = pair.ours.view();
@@ -291,14 +290,14 @@ fn asked(random: &mut Random, pair: &mut Pair, contexts: &[(u64, Bytes, Bytes)])
     let known = pair.ours.matches().iter().find(|(id, _)| *id == peer).map_or(0, |(_, index)| *index);
     let base = |kind| Message { kind, from: peer, to: OWN, term, ..Message::default() };
     match random.below(100) {
-        // What is known already tells etcd's raft that a probe got through; the oracle doesn't look at it.
+        // Never acknowledge exactly the match index: etcd-io/raft treats that as a successful probe, whereas raft-rs ignores it.
         0..5 if known > 0 => pair.step(Message { index: random.below(known), ..base(T::MsgAppResp) }),
         5..30 if known < last => pair.step(Message { index: random.between(known + 1, last), ..base(T::MsgAppResp) }),
         30..40 if known < last => {
             let index = random.between(known + 1, last);
             let reject_hint = random.between(known, index);
             let log_term = random.below(term);
-            // The oracle would go back behind what is acknowledged (its #557).
+            // Avoid hints that would make raft-rs probe below the match index (raft-rs issue 557).
             if (known + 1..=reject_hint).any(|at| view.disk.term(at) <= Some(log_term)) || reject_hint == known {
                 pair.step(Message { index, reject: true, reject_hint, log_term, ..base(T::MsgAppResp) });
             }
@@ -318,7 +317,7 @@ fn asked(random: &mut Random, pair: &mut Pair, contexts: &[(u64, Bytes, Bytes)])
             });
         }
         66..78 => pair.both("tick", |m| m.tick()),
-        // With more voters the oracle counts each read's confirmations apart; before the first commit it drops reads.
+        // Read only with three voters and after the term's first commit. raft-rs counts confirmations separately for each read, which differs with more voters, and it drops earlier reads.
         78..88 if view.conf.voters.len() == 3 && view.disk.term(view.disk.hard_state.commit) == Some(term) => {
             let context = request(random).data;
             pair.both("read", |m| m.read(context.clone()));
@@ -333,7 +332,7 @@ fn asked(random: &mut Random, pair: &mut Pair, contexts: &[(u64, Bytes, Bytes)])
 fn lead(seed: u64, answers: &mut usize) {
     let mut random = Random::new(seed);
     let Some(mut pair) = crowned(&mut random, seed) else { return };
-    // By addressee: what each kind writes in its heartbeats for the same reads.
+    // Heartbeat contexts for the same reads, as (recipient, oxetcd context, raft-rs context).
     let mut contexts: Vec<(u64, Bytes, Bytes)> = Vec::new();
     for _ in 0..200 {
         asked(&mut random, &mut pair, &contexts);
@@ -349,7 +348,7 @@ fn lead(seed: u64, answers: &mut usize) {
         match (beat(&own), beat(&other)) {
             (Some(ours), Some(theirs)) => contexts.push((2, ours, theirs)),
             (None, None) => {}
-            odd => panic!("one of them asks for confirmation: {odd:?}, {}", pair.place()),
+            odd => panic!("only one implementation sent a ReadIndex heartbeat: {odd:?}, {}", pair.place()),
         }
     }
     *answers += pair.answers;
@@ -360,7 +359,7 @@ fn followers_and_candidates_answer_as_the_oracle_does() {
     let (seeds, mut answers) = (seeds(1, 400), 0);
     let count = seeds.clone().count();
     seeds.for_each(|seed| follow(seed, &mut answers));
-    println!("{count} seeds: {answers} answers");
+    println!("{count} seeds: {answers} messages compared");
     assert!(answers > 50 * count, "{answers}");
 }
 
@@ -369,6 +368,6 @@ fn leaders_commit_and_send_as_the_oracle_does() {
     let (seeds, mut answers) = (seeds(10_000, 400), 0);
     let count = seeds.clone().count();
     seeds.for_each(|seed| lead(seed, &mut answers));
-    println!("{count} seeds: {answers} answers");
+    println!("{count} seeds: {answers} messages compared");
     assert!(answers > 50 * count, "{answers}");
 }

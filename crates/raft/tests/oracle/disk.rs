@@ -1,4 +1,4 @@
-//! What survives a crash, in one form for both kinds of nodes.
+//! A node's durable state, in a form shared by both raft implementations.
 
 use api::raft::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 
@@ -6,12 +6,12 @@ use api::raft::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
 pub struct Disk {
     pub hard_state: HardState,
     pub snapshot: Snapshot,
-    /// Behind the snapshot.
+    /// The entries that follow the raft snapshot.
     pub entries: Vec<Entry>,
 }
 
 impl Disk {
-    /// Empty, but for the first members.
+    /// Creates an empty disk with the given initial configuration.
     pub fn new(conf_state: ConfState) -> Disk {
         let metadata = SnapshotMetadata { conf_state, index: 0, term: 0 };
         Disk { snapshot: Snapshot { metadata, ..Snapshot::default() }, ..Disk::default() }
@@ -32,7 +32,7 @@ impl Disk {
         }
     }
 
-    /// Entries `[low, high)`, as far as they are there.
+    /// Returns the stored entries within `[low, high)`.
     pub fn range(&self, low: u64, high: u64) -> &[Entry] {
         let at = |index: u64| (index.saturating_sub(self.base() + 1) as usize).min(self.entries.len());
         &self.entries[at(low)..at(high).max(at(low))]
@@ -40,9 +40,9 @@ impl Disk {
 
     pub fn write(&mut self, entries: &[Entry]) {
         for entry in entries {
-            let at = entry.index.checked_sub(self.base() + 1).expect("behind the snapshot") as usize;
+            let at = entry.index.checked_sub(self.base() + 1).expect("the entry follows the snapshot") as usize;
             assert!(at <= self.entries.len(), "a gap before {}", entry.index);
-            assert!(at >= self.entries.len() || entry.index > self.hard_state.commit, "what is committed changes");
+            assert!(at >= self.entries.len() || entry.index > self.hard_state.commit, "a committed entry was overwritten");
             self.entries.truncate(at);
             self.entries.push(entry.clone());
         }
@@ -53,9 +53,9 @@ impl Disk {
         self.entries.clear();
     }
 
-    /// Puts a snapshot in place of the entries up to `index`, which must be applied.
+    /// Replaces the entries up to `index`, which must be applied, with a raft snapshot.
     pub fn compact(&mut self, index: u64, conf_state: ConfState) {
-        let term = self.term(index).expect("applied, so it is here");
+        let term = self.term(index).expect("applied entries are on disk");
         self.entries.drain(..(index - self.base()) as usize);
         self.snapshot.metadata = SnapshotMetadata { conf_state, index, term };
     }

@@ -1,13 +1,12 @@
-//! The core against an independent one: the crates.io crate `raft` 0.7.0, wherever both keep the same rules.
+//! Differential tests against an independent implementation, the oracle: raft-rs (`raft` 0.7.0 on crates.io).
 //!
-//! | module | what is compared |
+//! | Module | Comparison |
 //! |---|---|
-//! | [`bench`] | one node of each kind, fed the same messages: state, log and answers after each of them |
-//! | [`twins`] | a cluster of each kind under the same script: state, logs and what was applied whenever the network rests |
-//! | [`mixed`] | clusters with nodes of both kinds over a hostile network: raft's safety, and progress once it healed |
+//! | [`single_node`] | one node of each implementation with the same inputs: state, log and messages after each input |
+//! | [`lockstep`] | one cluster of each with the same operations: state, logs and applied entries when idle |
+//! | [`mixed`] | clusters of both on a faulty network: safety, and liveness after the network heals |
 //!
-//! Messages travel as their bytes, so the wire form is compared too. The oracle has rules of its own where etcd's raft
-//! v3.7 went on since; each is named where it is let pass. `OXETCD_ORACLE_SEEDS` (a number) runs so many seeds a test.
+//! Messages are converted through their protobuf encoding, so the wire format is tested too. Where raft-rs differs from etcd-io/raft v3.7, a comment explains the exception. `OXETCD_ORACLE_SEEDS` sets the number of seeds per test.
 #![cfg(all(target_os = "linux", any(target_arch = "x86_64", target_arch = "aarch64")))]
 
 mod bench;
@@ -19,7 +18,7 @@ mod theirs;
 mod translate;
 mod twins;
 
-/// splitmix64
+/// A SplitMix64 pseudorandom number generator.
 pub struct Random(u64);
 
 impl Random {
@@ -34,7 +33,7 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// 0 if there is nothing below `n`.
+    /// Returns a random number in `[0, n)`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
         self.draw() % n.max(1)
     }
@@ -48,8 +47,8 @@ impl Random {
     }
 }
 
-/// The seeds of one test: `usual` of them, unless the environment asks for another number.
-#[allow(clippy::disallowed_methods, reason = "only the number of seeds, not what they do")]
+/// Returns the seeds for a test: `default_count` seeds from `first`, unless `OXETCD_ORACLE_SEEDS` overrides the count.
+#[allow(clippy::disallowed_methods, reason = "the environment only sets the number of seeds")]
 pub fn seeds(first: u64, usual: u64) -> std::ops::Range<u64> {
     let asked = std::env::var("OXETCD_ORACLE_SEEDS").ok().and_then(|n| n.parse().ok());
     first..first + asked.unwrap_or(usual)

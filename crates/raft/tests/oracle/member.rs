@@ -1,4 +1,4 @@
-//! A node of either kind, as the tests drive and see it.
+//! A common test interface to nodes of both raft implementations.
 
 use crate::disk::Disk;
 use crate::ours::Ours;
@@ -10,19 +10,19 @@ use raft::{ReadState, Role};
 pub const ELECTION_TICK: usize = 6;
 pub const HEARTBEAT_TICK: usize = 2;
 
-/// How a node is to behave; the same for both kinds.
+/// Raft settings shared by both implementations.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     pub pre_vote: bool,
     pub check_quorum: bool,
     pub max_size_per_msg: u64,
     pub max_inflight_msgs: usize,
-    /// Ours only: storage as messages to local threads, or as etcd runs.
+    /// Whether the oxetcd node uses asynchronous storage writes. raft-rs ignores this setting.
     pub async_storage: bool,
 }
 
 impl Settings {
-    /// Half of the seeds run as etcd does, the others with every combination of the guards.
+    /// Derives settings from `seed`. Even seeds enable PreVote and CheckQuorum as etcd does; odd seeds cover all combinations.
     pub fn of(seed: u64) -> Settings {
         Settings {
             pre_vote: seed.is_multiple_of(2) || seed % 4 == 1,
@@ -40,7 +40,7 @@ pub enum Kind {
     Theirs,
 }
 
-/// What one round of work did, in order.
+/// The outputs of processing a node's pending work, in order.
 #[derive(Debug, Default)]
 pub struct Done {
     pub messages: Vec<Message>,
@@ -52,11 +52,11 @@ pub struct Done {
 #[derive(Clone, Debug, PartialEq)]
 pub enum Applied {
     Entry(Entry),
-    /// Everything up to an index and its term.
+    /// A raft snapshot, given by its index and term.
     Snapshot(u64, u64),
 }
 
-/// What must be equal.
+/// The node state that must be equal in both implementations.
 #[derive(Clone, Debug, PartialEq)]
 pub struct View {
     pub role: Role,
@@ -67,8 +67,7 @@ pub struct View {
 }
 
 impl View {
-    /// Whether this node leads although it votes no more, where ours goes on and the oracle panics, or answers reads
-    /// alone if one voter is left: stale ones.
+    /// Returns whether node `id` is leader but no longer a voter. In that state raft-rs panics, or serves stale reads if one voter remains.
     pub fn is_over(&self, id: u64) -> bool {
         self.role == Role::Leader && !self.conf.voters.contains(&id)
     }
@@ -76,9 +75,9 @@ impl View {
 
 pub trait Member {
     fn tick(&mut self);
-    /// Only for voters: the oracle doesn't check.
+    /// Starts an election. Call this only on voters, because raft-rs does not check.
     fn campaign(&mut self);
-    /// Says whether it was taken.
+    /// Proposes `data` and returns whether the proposal was accepted.
     fn propose(&mut self, data: Bytes) -> bool;
     fn propose_change(&mut self, change: &ConfChange) -> bool;
     fn read(&mut self, context: Bytes);
@@ -86,14 +85,14 @@ pub trait Member {
     fn report_unreachable(&mut self, id: u64);
     fn report_snapshot(&mut self, id: u64, arrived: bool);
     fn step(&mut self, message: Message);
-    /// Until the next one is drawn.
+    /// Overrides the election timeout until it is next randomized.
     fn set_timeout(&mut self, ticks: usize);
-    /// Writes, applies and sends all there is.
+    /// Persists and applies all pending work, and returns the outputs.
     fn work(&mut self) -> Done;
-    /// Puts a snapshot in place of all that is applied.
+    /// Replaces all applied entries with a raft snapshot.
     fn compact(&mut self);
     fn view(&self) -> View;
-    /// What a leader knows that each member has.
+    /// Returns each member's ID and match index, as tracked by a leader.
     fn matches(&self) -> Vec<(u64, u64)>;
     fn disk(&self) -> Disk;
 }

@@ -1,8 +1,6 @@
-//! Clusters with nodes of both kinds over a network that loses, delays, doubles, reorders and cuts; nodes crash with work
-//! undone, logs are compacted, leadership is handed over, members come and go.
+//! Clusters that mix oxetcd and raft-rs nodes, on a network with loss, delay, duplication, reordering and partitions. The tests also crash nodes, compact logs, transfer leadership and change membership.
 //!
-//! Checked all along: election safety, one vote a term, log matching, leader completeness, state machine safety and
-//! linearizable reads; with fixed members also that everybody catches up once the network healed.
+//! They continuously check election safety, one vote per term, log matching, leader completeness, state machine safety and linearizable reads. With fixed membership, all nodes must also catch up after the network heals.
 
 use crate::member::{Applied, Kind, Member, Settings, boot};
 use crate::{Random, disk::Disk, seeds};
@@ -10,15 +8,15 @@ use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, HardState, Message
 use raft::Role;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What is known of the whole cluster; no node sees it.
+/// Cluster-wide observations, used to check the safety properties.
 #[derive(Default)]
 struct Witness {
     leaders: BTreeMap<u64, u64>,
-    /// Index and term → the entry and the term before.
+    /// Maps `(index, term)` to the entry and the term of its predecessor.
     entries: BTreeMap<(u64, u64), (Entry, u64)>,
-    /// What was applied, and the term of the first node to do so.
+    /// Applied entries by index, each with the term in which it was first applied.
     applied: BTreeMap<u64, (Entry, u64)>,
-    /// What a read must cover.
+    /// Minimum valid read index for each read ID.
     reads: BTreeMap<u64, u64>,
     reads_done: usize,
     led_by: [usize; 2],
@@ -28,7 +26,7 @@ struct Node {
     member: Box<dyn Member>,
     kind: Kind,
     applied: u64,
-    /// As last seen on disk.
+    /// The hard state at the previous check.
     state: HardState,
 }
 
@@ -48,7 +46,7 @@ impl World {
     fn new(seed: u64, size: u64, voters: u64) -> World {
         let (mut random, settings) = (Random::new(seed), Settings::of(seed));
         let conf = ConfState { voters: (1..=voters).collect(), ..ConfState::default() };
-        // Every mixture comes up, but for those of one kind alone.
+        // A bitmask of the oxetcd nodes, chosen so that both implementations are present.
         let ours = random.between(1, (1 << size) - 2);
         let nodes = (1..=size).map(|id| {
             let kind = if ours >> (id - 1) & 1 == 1 { Kind::Ours } else { Kind::Theirs };
@@ -76,7 +74,7 @@ impl World {
         1 + self.random.below(self.nodes.len() as u64)
     }
 
-    /// Something happens.
+    /// Performs one random action or fault.
     fn step(&mut self, changing: bool) {
         let id = self.any();
         match self.random.below(1000) {
@@ -101,7 +99,7 @@ impl World {
         }
     }
 
-    /// A node's storage does all there is, and its messages leave.
+    /// Processes a node's pending work, sends its messages, and checks the results.
     fn work(&mut self, id: u64) {
         let done = self.node(id).member.work();
         self.messages.extend(done.messages);
@@ -112,7 +110,7 @@ impl World {
             self.check_applied(id, applied);
         }
         for read in done.reads {
-            let number = u64::from_be_bytes(read.request_ctx[..].try_into().expect("our own context"));
+            let number = u64::from_be_bytes(read.request_ctx[..].try_into().expect("the context is a read ID"));
             let least = self.witness.reads[&number];
             assert!(read.index >= least, "seed {}: a stale read at {} < {least}", self.seed, read.index);
             self.witness.reads_done += 1;
@@ -120,11 +118,11 @@ impl World {
         self.check_promises(id);
     }
 
-    /// Before it, in this leader's log and so in everybody's, stands an entry of one and the same term.
+    /// Checks log matching: entries with the same index and term must be equal and have the same preceding term.
     fn check_written(&mut self, id: u64, entry: &Entry) {
         let disk = self.node(id).member.disk();
         if disk.term(entry.index) != Some(entry.term) {
-            // Written over, or compacted, in the same round.
+            // The entry was already overwritten or compacted in the same round.
             return;
         }
         let Some(before) = disk.term(entry.index - 1) else { return };
@@ -139,14 +137,14 @@ impl World {
         match applied {
             Applied::Snapshot(index, term) => {
                 let (known, _) = &self.witness.applied[&index];
-                assert_eq!(known.term, term, "seed {seed}: a snapshot of another history");
+                assert_eq!(known.term, term, "seed {seed}: the snapshot's term conflicts with the applied entry");
                 self.node(id).applied = index;
             }
             Applied::Entry(entry) => {
                 let index = entry.index;
                 assert_eq!(index, self.node(id).applied + 1, "seed {seed}: node {id} applies out of order");
                 let (known, _) = self.witness.applied.entry(index).or_insert_with(|| (entry.clone(), term));
-                assert_eq!(*known, entry, "seed {seed}: node {id} applies something else at {index}");
+                assert_eq!(*known, entry, "seed {seed}: node {id} applied a different entry at {index}");
                 self.node(id).applied = index;
             }
         }
@@ -156,7 +154,7 @@ impl World {
         let (seed, view) = (self.seed, self.node(id).member.view());
         let (new, node) = (view.disk.hard_state, self.node(id));
         let (old, kind) = (std::mem::replace(&mut node.state, new), node.kind);
-        assert!(new.term >= old.term && new.commit >= old.commit, "seed {seed}: node {id} went back: {old:?} {new:?}");
+        assert!(new.term >= old.term && new.commit >= old.commit, "seed {seed}: hard state of node {id} regressed from {old:?} to {new:?}");
         let changed = new.term == old.term && old.vote != 0 && new.vote != old.vote;
         assert!(!changed, "seed {seed}: node {id} voted twice in term {}", new.term);
         if view.is_over(id) && kind == Kind::Theirs {
@@ -166,14 +164,14 @@ impl World {
             return;
         }
         let known = self.witness.leaders.insert(new.term, id);
-        assert!(known.is_none_or(|k| k == id), "seed {seed}: {known:?} and {id} lead term {}", new.term);
+        assert!(known.is_none_or(|k| k == id), "seed {seed}: both {known:?} and {id} are leader of term {}", new.term);
         if known.is_some() {
             return;
         }
         self.witness.led_by[kind as usize] += 1;
         for (index, (entry, applied_in)) in &self.witness.applied {
             let has = *index < view.disk.base() || view.disk.term(*index) == Some(entry.term);
-            assert!(has || *applied_in >= new.term, "seed {seed}: leader {id} of {} lacks {index}", new.term);
+            assert!(has || *applied_in >= new.term, "seed {seed}: leader {id} of term {} lacks entry {index}", new.term);
         }
     }
 
@@ -189,7 +187,7 @@ impl World {
         let lost = self.random.chance(5) || self.cut.contains(&(message.from, message.to));
         self.deliver(message, lost);
         if self.messages.len() > 500 {
-            // Nobody gets around to them.
+            // Drop messages to keep the backlog bounded.
             self.messages.drain(..250);
         }
     }
@@ -197,7 +195,7 @@ impl World {
     fn deliver(&mut self, message: Message, lost: bool) {
         let (from, to) = (message.from, message.to);
         if message.kind == MessageType::MsgSnap {
-            // The transport knows whether it got a snapshot across.
+            // Report the raft snapshot's delivery status to the sender, as a real transport does.
             self.node(from).member.report_snapshot(to, !lost);
         }
         if !lost {
@@ -222,7 +220,7 @@ impl World {
         self.node(id).member.read(number.to_be_bytes().to_vec().into());
     }
 
-    /// Work that was not done is lost.
+    /// Restarts a node from its disk, discarding unprocessed work.
     fn crash(&mut self, id: u64) {
         let (settings, seed, node) = (self.settings, self.random.draw(), self.node(id));
         let disk = node.member.disk();
@@ -260,7 +258,7 @@ impl World {
         self.node(id).member.propose_change(&change);
     }
 
-    /// Nothing is lost any more: everybody catches up.
+    /// Ends all network faults and checks that every node catches up.
     fn heal(&mut self) {
         self.healed = true;
         self.cut.clear();
@@ -278,7 +276,7 @@ impl World {
             }
         }
         ids.for_each(|id| self.work(id));
-        assert!(self.witness.applied.len() > before, "seed {}: nothing goes on after the network healed", self.seed);
+        assert!(self.witness.applied.len() > before, "seed {}: no progress after the network healed", self.seed);
         let last = self.witness.applied.keys().next_back().copied();
         for (id, node) in (1..).zip(&self.nodes) {
             assert_eq!(Some(node.applied), last, "seed {}: node {id} did not catch up", self.seed);
@@ -286,7 +284,7 @@ impl World {
     }
 }
 
-/// Runs seeds and says what they saw, so that a test which sees nothing fails.
+/// Runs the seeds, and fails if they produced too few elections, entries or reads to be meaningful.
 fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, changing: bool) {
     let (mut led_by, mut applied, mut reads) = ([0; 2], 0, 0);
     let count = seeds.clone().count();
@@ -304,7 +302,7 @@ fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, changing: bool) {
         reads += world.witness.reads_done;
     }
     println!(
-        "{size} nodes, {count} seeds: ours led {} terms, theirs {}; {applied} entries, {reads} reads",
+        "{size} nodes, {count} seeds: oxetcd led {} terms, raft-rs {}; {applied} entries, {reads} reads",
         led_by[0], led_by[1]
     );
     assert!(

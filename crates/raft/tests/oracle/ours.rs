@@ -1,4 +1,4 @@
-//! A node of ours, with synchronous or immediate asynchronous storage.
+//! Test adapter for an oxetcd raft node. Storage writes are synchronous, or asynchronous with immediate completion.
 
 use crate::disk::Disk;
 use crate::member::{Applied, Done, ELECTION_TICK, HEARTBEAT_TICK, Member, Settings, View};
@@ -32,7 +32,7 @@ impl Ours {
         let mut storage = MemoryStorage::new();
         storage.restore(disk.snapshot.clone(), disk.hard_state);
         storage.append(&disk.entries);
-        let raw = RawNode::new(config, storage).expect("what was stored is sound");
+        let raw = RawNode::new(config, storage).expect("the stored state is valid");
         let (applied, conf) = (disk.base(), disk.snapshot.metadata.conf_state.clone());
         Ours { raw, disk, applied, conf, done: Done::default() }
     }
@@ -56,7 +56,7 @@ impl Ours {
             self.applied = entry.index;
             self.done.applied.push(Applied::Entry(entry.clone()));
             if entry.kind == EntryKind::ConfChange {
-                let change = ConfChange::decode(entry.data.clone()).expect("we proposed it");
+                let change = ConfChange::decode(entry.data.clone()).expect("the test proposed a valid conf change");
                 if let Ok(conf) = self.raw.apply_conf_change(&change) {
                     self.conf = conf;
                 }

@@ -1,4 +1,4 @@
-//! A node of the oracle's.
+//! Test adapter for a raft-rs node.
 
 use crate::disk::Disk;
 use crate::member::{Applied, Done, ELECTION_TICK, HEARTBEAT_TICK, Member, Settings, View};
@@ -14,7 +14,7 @@ use slog_oracle::{Discard, Logger, o};
 use std::cell::RefCell;
 use std::rc::Rc;
 
-/// The disk as the oracle reads it; its node's owner writes.
+/// Gives raft-rs read access to the `Disk`, which the test adapter writes.
 struct Shelf(Rc<RefCell<Disk>>);
 
 impl Storage for Shelf {
@@ -87,7 +87,7 @@ impl Theirs {
         let (applied, conf) = (disk.base(), disk.snapshot.metadata.conf_state.clone());
         let disk = Rc::new(RefCell::new(disk));
         let logger = Logger::root(Discard, o!());
-        let raw = RawNode::new(&config, Shelf(disk.clone()), &logger).expect("what was stored is sound");
+        let raw = RawNode::new(&config, Shelf(disk.clone()), &logger).expect("the stored state is valid");
         Theirs { raw, disk, applied, conf, done: Done::default() }
     }
 
@@ -133,7 +133,7 @@ impl Theirs {
         self.persist(&ready);
         self.send(ready.take_persisted_messages());
         let committed = ready.take_committed_entries();
-        // Applied only now: its removal in between would be a leader's end.
+        // Apply entries only after `advance_append`, which a raft-rs leader cannot handle once it has applied its own removal.
         let mut light = self.raw.advance_append(ready);
         self.apply(committed);
         if let Some(commit) = light.commit_index() {
@@ -151,7 +151,7 @@ impl Member for Theirs {
     }
 
     fn campaign(&mut self) {
-        self.raw.campaign().expect("a node may stand");
+        self.raw.campaign().expect("a voter can campaign");
     }
 
     fn propose(&mut self, data: Bytes) -> bool {
@@ -181,7 +181,7 @@ impl Member for Theirs {
     fn step(&mut self, message: Message) {
         let raft = &self.raw.raft;
         if message.kind == MessageType::MsgReadIndexResp && message.term == raft.term {
-            // It would take the index for a commit index, too, which etcd's raft does not.
+            // Handle the response here, because raft-rs would also use the read index as a commit index, unlike etcd-io/raft.
             if raft.state == StateRole::Follower {
                 let request_ctx = message.entries.into_iter().next().map(|e| e.data).unwrap_or_default();
                 self.done.reads.push(ReadState { index: message.index, request_ctx });

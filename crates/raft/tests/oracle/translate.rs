@@ -1,20 +1,21 @@
-//! Messages between the two kinds: the bytes are the same, but conf changes are numbered differently in their entries,
-//! and the oracle adds commit indexes to votes and answers, which etcd's raft has not: they are left out.
+//! Converts messages between oxetcd and raft-rs.
+//!
+//! The wire formats match, except that conf changes use different numbering. raft-rs also adds commit indexes to votes and responses; these are removed because etcd-io/raft has none.
 
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Message, MessageType, Snapshot};
 use bytes::Bytes;
 use raft_oracle::eraftpb;
 
-/// Both kinds write and read the same bytes.
+/// Protobuf encoding for raft-rs types, whose wire format matches oxetcd's.
 trait Wire: protobuf_oracle::Message + Default {
     fn read(bytes: &[u8]) -> Self {
         let mut value = Self::default();
-        value.merge_from_bytes(bytes).expect("the oracle reads what we write");
+        value.merge_from_bytes(bytes).expect("raft-rs can decode oxetcd's encoding");
         value
     }
 
     fn bytes(&self) -> Bytes {
-        self.write_to_bytes().expect("memory takes it").into()
+        self.write_to_bytes().expect("encoding to memory cannot fail").into()
     }
 }
 
@@ -27,13 +28,13 @@ pub fn change_to_theirs(change: &ConfChange) -> eraftpb::ConfChange {
         ConfChangeKind::AddNode => eraftpb::ConfChangeType::AddNode,
         ConfChangeKind::RemoveNode => eraftpb::ConfChangeType::RemoveNode,
         ConfChangeKind::AddLearnerNode => eraftpb::ConfChangeType::AddLearnerNode,
-        ConfChangeKind::UpdateNode => unreachable!("the oracle has no such change: none is proposed"),
+        ConfChangeKind::UpdateNode => unreachable!("UpdateNode is never proposed, because raft-rs lacks it"),
     });
     theirs
 }
 
 pub fn change_of(entry: &Entry) -> ConfChange {
-    ConfChange::decode(entry.data.clone()).expect("we proposed it")
+    ConfChange::decode(entry.data.clone()).expect("the test proposed a valid conf change")
 }
 
 pub fn entry_to_theirs(entry: &Entry) -> eraftpb::Entry {
@@ -45,7 +46,7 @@ pub fn entry_to_theirs(entry: &Entry) -> eraftpb::Entry {
 }
 
 pub fn entry_of_theirs(theirs: &eraftpb::Entry) -> Entry {
-    let mut entry = Entry::decode(theirs.bytes()).expect("we read what the oracle writes");
+    let mut entry = Entry::decode(theirs.bytes()).expect("oxetcd can decode raft-rs's encoding");
     if entry.kind == EntryKind::ConfChange {
         let change = eraftpb::ConfChange::read(&entry.data);
         let kind = match change.get_change_type() {
@@ -68,7 +69,7 @@ pub fn to_theirs(message: &Message) -> eraftpb::Message {
 
 pub fn of_theirs(mut theirs: eraftpb::Message) -> Message {
     let entries = theirs.take_entries().iter().map(entry_of_theirs).collect();
-    let mut message = Message { entries, ..Message::decode(theirs.bytes()).expect("we read what the oracle writes") };
+    let mut message = Message { entries, ..Message::decode(theirs.bytes()).expect("oxetcd can decode raft-rs's encoding") };
     if !matches!(message.kind, MessageType::MsgApp | MessageType::MsgHeartbeat) {
         message.commit = 0;
     }
@@ -88,10 +89,10 @@ pub fn snapshot_to_theirs(snapshot: &Snapshot) -> eraftpb::Snapshot {
 }
 
 pub fn snapshot_of_theirs(theirs: &eraftpb::Snapshot) -> Snapshot {
-    Snapshot::decode(theirs.bytes()).expect("we read what the oracle writes")
+    Snapshot::decode(theirs.bytes()).expect("oxetcd can decode raft-rs's encoding")
 }
 
-/// Ids ascend in ours.
+/// Converts a raft-rs `ConfState`, sorting the IDs as oxetcd does.
 pub fn conf_of_theirs(theirs: &eraftpb::ConfState) -> ConfState {
     let sorted = |ids: &[u64]| {
         let mut ids = ids.to_vec();

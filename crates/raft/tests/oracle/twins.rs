@@ -1,8 +1,6 @@
-//! The same script for a cluster of each kind. Whenever the network rests, the two must be alike: roles, terms, votes,
-//! leaders, commit indexes, logs, members, and everything that was applied.
+//! Runs the same operations on an oxetcd cluster and a raft-rs cluster. Whenever no messages are in flight, their roles, terms, votes, leaders, commit indexes, logs, members and applied entries must be equal.
 //!
-//! How many messages it takes to get there differs in allowed ways (how a commit index is passed on, what a full window
-//! lets through), so a script says which links are cut, not which message is lost.
+//! Faults cut whole links instead of dropping single messages, because the implementations legitimately send different messages to propagate the commit index and when an inflight window is full.
 
 use crate::member::{Applied, ELECTION_TICK, Kind, Member, Settings, View, boot};
 use crate::{Random, disk::Disk, seeds};
@@ -12,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// One tick at some nodes, one after the other: who wins a race is not the point.
+    /// Ticks the given nodes one at a time, so that the result does not depend on message races.
     Tick(Vec<u64>),
     Campaign(u64),
     Propose(u64, u64),
@@ -54,7 +52,7 @@ impl Cluster {
         &mut *self.members[id as usize - 1]
     }
 
-    /// Drawn at random by each kind; here the same.
+    /// Replaces the randomized election timeouts with values that are the same in both clusters.
     fn set_timeouts(&mut self) {
         for id in self.ids() {
             self.at(id).set_timeout(ELECTION_TICK + (id as usize * 2) % ELECTION_TICK);
@@ -103,14 +101,14 @@ impl Cluster {
         }
     }
 
-    /// Until nobody has anything to say.
+    /// Delivers messages until none remain.
     fn settle(&mut self) {
         for rounds in 0.. {
-            assert!(rounds < 10_000, "the network never rests");
+            assert!(rounds < 10_000, "the cluster did not stabilize");
             self.ids().for_each(|id| self.work(id));
             let Some(message) = self.messages.pop_front() else { return };
             let (from, to) = (message.from, message.to);
-            // A snapshot from before its addressee was added is refused, and without a pause it would be sent for ever.
+            // A node rejects a raft snapshot taken before it was added. Report it as lost, or the leader would resend it endlessly.
             let conf = message.snapshot.as_ref().map(|s| &s.metadata.conf_state);
             let refused = conf.is_some_and(|c| !c.voters.contains(&to) && !c.learners.contains(&to));
             let lost = refused || self.cut.contains(&(from, to));
@@ -125,12 +123,12 @@ impl Cluster {
 
     fn work(&mut self, id: u64) {
         let mut done = self.at(id).work();
-        // The oracle's order is that of a hash map.
+        // Sort by recipient, because raft-rs sends in hash map order.
         done.messages.sort_by_key(|m| m.to);
         self.messages.extend(done.messages);
         self.applied[id as usize - 1].extend(done.applied);
         for read in done.reads {
-            let number = u64::from_be_bytes(read.request_ctx[..].try_into().expect("our own context"));
+            let number = u64::from_be_bytes(read.request_ctx[..].try_into().expect("the context is a read ID"));
             self.reads.insert(number, (id, read.index));
         }
         if self.at(id).view().is_over(id) {
@@ -169,7 +167,7 @@ fn run(seeds: std::ops::Range<u64>, size: u64, changing: bool) {
     let (mut terms, mut commits, mut reads) = (0, 0, 0);
     let count = seeds.clone().count() as u64;
     for seed in seeds {
-        // Windows that never fill: what they let through when full differs.
+        // Use inflight windows that never fill, because the implementations differ when they are full.
         let settings = Settings { max_inflight_msgs: 256, max_size_per_msg: 1 << 20, ..Settings::of(seed) };
         let mut random = Random::new(seed);
         let learners = if seed % 4 == 3 { vec![size] } else { vec![] };
@@ -205,8 +203,7 @@ fn compare(ours: &Cluster, theirs: &Cluster, changing: bool, place: &str) {
             assert_eq!(own.matches(), other.matches(), "progress at node {id}, {place}");
         }
     }
-    // Ours keeps reads that come before the first commit of the term, which the oracle drops; and one answer may confirm
-    // older reads along with its own. As etcd's raft it doesn't take answers from who was removed.
+    // oxetcd may confirm more reads than raft-rs: it queues reads before the term's first commit, and one response can confirm several. During membership changes it may confirm fewer because, like etcd-io/raft, it ignores responses from removed members.
     for (number, read) in &theirs.reads {
         let own = ours.reads.get(number);
         assert!(own == Some(read) || (own.is_none() && changing), "read {number}: {own:?}, not {read:?}, {place}");

@@ -1,4 +1,4 @@
-//! Who may stand for election, who may be voted for, and when a leader goes.
+//! Tests for campaigning, voting, stepping down and leadership transfer.
 
 use crate::lab::*;
 use api::raft::{ConfChange, ConfChangeKind, Entry, EntryKind, Message, MessageType};
@@ -8,7 +8,7 @@ fn role(raw: &raft::RawNode) -> Role {
     raw.basic_status().role
 }
 
-/// A vote request by a node with a longer log.
+/// Builds a vote or pre-vote request from a peer with a longer log.
 fn request(kind: MessageType, peer: u64, term: u64) -> Message {
     Message { index: 100, log_term: term - 1, ..from(peer, kind, term) }
 }
@@ -46,7 +46,7 @@ fn an_old_leader_gets_an_empty_acknowledgement_that_makes_it_step_down() {
         let expected = Message { to: 2, ..ack(&raw, 1, 0) };
         assert_eq!(answers, [expected]);
         let mut raw = voters(&[1, 2, 3]).terms(&[3]).build();
-        assert_eq!(step(&mut raw, from(2, kind, 2)), [], "nobody can be stuck without the guards");
+        assert_eq!(step(&mut raw, from(2, kind, 2)), [], "no response is needed without PreVote and CheckQuorum");
     }
     let mut leader = voters(&[1, 2, 3]).guarded().leading();
     step(&mut leader, from(2, MessageType::MsgAppResp, 9));
@@ -66,16 +66,16 @@ fn a_pre_vote_changes_neither_term_nor_vote_nor_timer_and_is_granted_at_the_cand
     raw.set_election_timeout(5);
     ticks(&mut raw, 4);
     let answers = step(&mut raw, request(MessageType::MsgPreVote, 2, 2));
-    assert!(!answers[0].reject && answers[0].term == 2, "granted at the candidate's term");
+    assert!(!answers[0].reject && answers[0].term == 2, "a grant must carry the candidate's term");
     let state = raw.basic_status().hard_state;
     assert_eq!((state.term, state.vote), (1, 0));
     raw.tick();
-    assert_eq!(role(&raw), Role::PreCandidate, "the timer went on");
+    assert_eq!(role(&raw), Role::PreCandidate, "the election timer must not be reset");
 
     let mut raw = voters(&[1, 2, 3]).guarded().terms(&[1, 1]).build();
     let shorter = Message { index: 1, log_term: 1, ..from(2, MessageType::MsgPreVote, 2) };
     let answers = step(&mut raw, shorter);
-    assert!(answers[0].reject && answers[0].term == 1, "rejected at our own");
+    assert!(answers[0].reject && answers[0].term == 1, "a rejection must carry the voter's term");
 }
 
 #[test]
@@ -110,24 +110,24 @@ fn a_candidate_rejected_by_a_quorum_or_hearing_a_leader_follows_again() {
 
 #[test]
 fn a_node_votes_once_a_term_and_only_for_a_log_that_holds_all_of_its_own() {
-    // Our log: terms 1, 2, 2. (index, term) of the candidate's last entry, and whether it may have our vote.
+    // The local log has terms 1, 2, 2. Each case gives the index and term of the candidate's last entry, and whether the vote is granted.
     for (index, log_term, granted) in [(3, 2, true), (4, 2, true), (1, 3, true), (2, 2, false), (9, 1, false)] {
         let mut raw = voters(&[1, 2, 3]).terms(&[1, 2, 2]).build();
         let request = Message { index, log_term, ..from(2, MessageType::MsgVote, 3) };
         assert_eq!(!step(&mut raw, request.clone())[0].reject, granted, "{log_term}/{index}");
         let other = Message { from: 3, index: 9, log_term: 2, ..request.clone() };
-        assert_eq!(!step(&mut raw, other)[0].reject, !granted, "the other one gets what is left");
+        assert_eq!(!step(&mut raw, other)[0].reject, !granted, "a second candidate gets the vote only if the first did not");
         let again = step(&mut raw, request);
-        assert_eq!(!again[0].reject, granted, "a repeated question gets the same answer");
+        assert_eq!(!again[0].reject, granted, "a repeated request must get the same response");
     }
 }
 
 #[test]
 fn a_vote_leaves_only_with_the_append_that_makes_it_durable() {
     let mut raw = voters(&[1, 2, 3]).build();
-    raw.step(request(MessageType::MsgVote, 2, 1)).expect("not refused");
+    raw.step(request(MessageType::MsgVote, 2, 1)).expect("the message is accepted");
     let ready = raw.ready();
-    let [append] = &ready.messages[..] else { panic!("one message, to storage: {ready:?}") };
+    let [append] = &ready.messages[..] else { panic!("expected only a storage message: {ready:?}") };
     assert_eq!((append.kind, append.term, append.vote), (MessageType::MsgStorageAppend, 1, 2));
     assert!(ready.must_sync);
     assert_eq!((append.responses[0].kind, append.responses[0].to), (MessageType::MsgVoteResp, 2));
@@ -139,9 +139,9 @@ fn a_candidate_leads_only_once_its_own_vote_is_durable_even_if_the_others_are_a_
     raw.campaign();
     let messages = raw.ready().messages;
     for peer in [2, 3] {
-        raw.step(from(peer, MessageType::MsgVoteResp, 1)).expect("not refused");
+        raw.step(from(peer, MessageType::MsgVoteResp, 1)).expect("the message is accepted");
     }
-    assert_eq!(role(&raw), Role::Candidate, "a crash now, and it could win term 1 again with another log");
+    assert_eq!(role(&raw), Role::Candidate, "must not lead before its own vote is durable");
     deliver(&mut raw, messages.into_iter().flat_map(|m| m.responses).collect());
     assert_eq!(role(&raw), Role::Leader);
 }
@@ -150,11 +150,11 @@ fn a_candidate_leads_only_once_its_own_vote_is_durable_even_if_the_others_are_a_
 fn a_candidate_asks_for_votes_only_with_a_log_that_is_durable() {
     let mut raw = voters(&[1, 2, 3]).build();
     let entries = vec![entry(1, 1)];
-    raw.step(Message { entries, ..from(2, MessageType::MsgApp, 1) }).expect("not refused");
+    raw.step(Message { entries, ..from(2, MessageType::MsgApp, 1) }).expect("the message is accepted");
     let under_way = raw.ready().messages.remove(0);
     raw.campaign();
     let ready = raw.ready();
-    assert_eq!(only(&ready.messages, MessageType::MsgVote), [], "a crash now, and it has no entry 1");
+    assert_eq!(only(&ready.messages, MessageType::MsgVote), [], "must not request votes before entry 1 is durable");
     deliver(&mut raw, under_way.responses);
     let asked = deliver(&mut raw, ready.messages.into_iter().flat_map(|m| m.responses).collect());
     assert_eq!(asked.iter().map(|m| (m.kind, m.index)).collect::<Vec<_>>(), [(MessageType::MsgVote, 1); 2]);
@@ -164,14 +164,14 @@ fn a_candidate_asks_for_votes_only_with_a_log_that_is_durable() {
 fn a_leader_without_a_quorum_of_active_followers_steps_down() {
     let mut raw = voters(&[1, 2, 3]).guarded().leading();
     ticks(&mut raw, ELECTION_TICK);
-    assert_eq!(role(&raw), Role::Follower, "nobody was heard of in its first election timeout");
+    assert_eq!(role(&raw), Role::Follower, "no follower responded within the election timeout");
 
     let mut raw = voters(&[1, 2, 3]).guarded().leading();
     for _ in 0..3 {
         let active = beat(&raw, 3);
         step(&mut raw, active);
         ticks(&mut raw, ELECTION_TICK);
-        assert_eq!(role(&raw), Role::Leader, "one of two others makes a quorum");
+        assert_eq!(role(&raw), Role::Leader, "one active follower completes the quorum");
     }
     ticks(&mut raw, ELECTION_TICK);
     assert_eq!((role(&raw), raw.leader()), (Role::Follower, 0));
@@ -189,19 +189,19 @@ fn nobody_stands_for_election_while_a_committed_conf_change_is_unapplied() {
         entries: vec![Entry { kind: EntryKind::ConfChange, data, ..entry(1, 2) }],
         ..from(2, MessageType::MsgApp, 1)
     };
-    raw.step(append).expect("not refused");
+    raw.step(append).expect("the message is accepted");
     raw.campaign();
     assert_eq!(role(&raw), Role::Follower);
     work(&mut raw);
     raw.campaign();
-    assert_eq!(role(&raw), Role::Candidate, "applied by now");
+    assert_eq!(role(&raw), Role::Candidate, "can campaign once the conf change is applied");
 }
 
 #[test]
 fn nobody_stands_for_election_while_a_snapshot_is_being_stored() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1]).build();
     let snap = Message { snapshot: Some(snapshot(1, 9, &[1, 2, 3])), ..from(2, MessageType::MsgSnap, 1) };
-    raw.step(snap).expect("not refused");
+    raw.step(snap).expect("the message is accepted");
     let ready = raw.ready();
     raw.campaign();
     assert_eq!(role(&raw), Role::Follower);
@@ -252,7 +252,7 @@ fn a_transferee_takes_over_as_soon_as_its_log_is_complete() {
     let sent = step(&mut raw, done);
     assert_eq!(only(&sent, MessageType::MsgTimeoutNow).len(), 1);
     let mut raw = voters(&[1, 2, 3]).learners(&[4]).leading();
-    for (id, why) in [(1, "itself"), (4, "a learner"), (9, "a stranger")] {
+    for (id, why) in [(1, "itself"), (4, "a learner"), (9, "a non-member")] {
         raw.transfer_leader(id);
         assert_eq!(raw.basic_status().transferee, 0, "{why}");
     }

@@ -1,4 +1,4 @@
-//! What no correct peer sends is refused or ignored: it never panics, and never costs what is committed.
+//! Tests that invalid messages are rejected or ignored, without a panic or loss of committed entries.
 
 use crate::lab::*;
 use crate::network::Random;
@@ -69,7 +69,7 @@ fn a_message_for_somebody_else_or_from_oneself_is_refused() {
     }
 }
 
-/// Numbers that are often right and sometimes absurd.
+/// Returns a random number that is usually close to `near` and sometimes extreme.
 fn number(random: &mut Random, near: u64) -> u64 {
     match random.below(8) {
         0 => 0,
@@ -92,7 +92,7 @@ fn message(random: &mut Random, raw: &RawNode) -> Message {
             1 => EntryKind::ConfChangeV2,
             _ => EntryKind::Normal,
         };
-        // Half of the conf changes are garbage, the others change nothing.
+        // Half of the conf changes cannot be decoded, and the rest are empty.
         let data = if random.below(2) == 0 { vec![0x7f, random.next() as u8] } else { vec![] };
         entries.push(Entry { term: number(random, term), index, kind, data: data.into() });
     }
@@ -143,7 +143,7 @@ fn no_message_makes_the_core_panic() {
     }
 }
 
-/// Does the storage work. What a forged entry asks to be applied is left unread, as a state machine may.
+/// Completes most pending storage work. Entries are reported as applied without being decoded, because they may be forged.
 fn store(raw: &mut RawNode, random: &mut Random) {
     while raw.has_ready() {
         for m in raw.ready().messages.into_iter().filter(|m| !m.responses.is_empty()) {

@@ -1,15 +1,15 @@
-//! One node on the bench: what it begins with, its storage threads, and hand-written messages of its peers.
+//! Helpers for testing a single node: initial state, simulated storage threads, and builders for peer messages.
 
 use api::raft::{ConfChange, ConfState, Entry, EntryKind, HardState, Message, MessageType, Snapshot, SnapshotMetadata};
 use raft::progress::Progress;
 use raft::{Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, MemoryStorage, RawNode};
 
-/// What a node begins with: node 1, unless told otherwise, without pre-vote and quorum checks.
+/// Builder for a node's initial state. By default the node has ID 1, with PreVote and CheckQuorum disabled.
 #[derive(Clone)]
 pub struct Setup {
     pub config: Config,
     pub conf: ConfState,
-    /// Terms of the entries from index 1 on.
+    /// Terms of the initial log entries, starting at index 1.
     pub terms: Vec<u64>,
     pub commit: u64,
 }
@@ -50,7 +50,7 @@ impl Setup {
         self
     }
 
-    /// With pre-vote and quorum checks, as etcd runs.
+    /// Enables PreVote and CheckQuorum, as etcd does.
     pub fn guarded(self) -> Setup {
         self.with(|c| (c.pre_vote, c.check_quorum) = (true, true))
     }
@@ -63,10 +63,10 @@ impl Setup {
         storage.restore(Snapshot { metadata, ..Snapshot::default() }, hard_state);
         let entries: Vec<_> = (1..).zip(self.terms).map(|(index, term)| entry(term, index)).collect();
         storage.append(&entries);
-        RawNode::new(Config { applied: self.commit, ..self.config }, storage).expect("a sound setup")
+        RawNode::new(Config { applied: self.commit, ..self.config }, storage).expect("the setup is valid")
     }
 
-    /// Built, and leading by the votes of all other voters; its first entry went out and is not acknowledged.
+    /// Builds the node and elects it leader. Its first entry has been sent, but no peer has acknowledged it.
     pub fn leading(self) -> RawNode {
         let (id, pre_vote, others) = (self.config.id, self.config.pre_vote, self.conf.voters.clone());
         let mut raw = self.build();
@@ -96,12 +96,12 @@ pub fn from(from: u64, kind: MessageType, term: u64) -> Message {
     Message { kind, from, term, ..Message::default() }
 }
 
-/// An acknowledgement up to `index`, in the node's term.
+/// Builds a `MsgAppResp` from `peer` that acknowledges `index` in the node's current term.
 pub fn ack(raw: &RawNode, peer: u64, index: u64) -> Message {
     Message { index, ..from(peer, MessageType::MsgAppResp, term(raw)) }
 }
 
-/// An answer to a heartbeat.
+/// Builds a heartbeat response from `peer` in the node's current term.
 pub fn beat(raw: &RawNode, peer: u64) -> Message {
     from(peer, MessageType::MsgHeartbeatResp, term(raw))
 }
@@ -128,11 +128,11 @@ pub fn ticks(raw: &mut RawNode, count: usize) {
 }
 
 pub fn step(raw: &mut RawNode, message: Message) -> Vec<Message> {
-    raw.step(message).expect("not refused");
+    raw.step(message).expect("the message is accepted");
     work(raw)
 }
 
-/// Lets the storage threads do all there is. Answers the messages to peers.
+/// Completes all pending storage work and returns the messages for peers.
 pub fn work(raw: &mut RawNode) -> Vec<Message> {
     let mut out = Vec::new();
     while raw.has_ready() {
@@ -150,7 +150,7 @@ pub fn work(raw: &mut RawNode) -> Vec<Message> {
     out
 }
 
-/// Steps what is addressed to the node itself; answers the rest.
+/// Delivers the responses addressed to the node itself, and returns the others.
 pub fn deliver(raw: &mut RawNode, responses: Vec<Message>) -> Vec<Message> {
     let own = raw.id();
     let (to_self, others): (Vec<_>, Vec<_>) = responses.into_iter().partition(|m| m.to == own);
@@ -167,7 +167,7 @@ pub fn apply(raw: &mut RawNode, entries: &[Entry]) {
     }
 }
 
-/// The messages of one kind.
+/// Returns the messages of type `kind`.
 pub fn only(messages: &[Message], kind: MessageType) -> Vec<Message> {
     messages.iter().filter(|m| m.kind == kind).cloned().collect()
 }

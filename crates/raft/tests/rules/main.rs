@@ -1,5 +1,4 @@
-//! The rules that were each a bug once, one test a rule, at the boundary of a single node; then whole clusters over
-//! a network that loses, delays, doubles and cuts.
+//! Single-node tests of raft rules that have caused bugs in the past, plus randomized cluster tests on a faulty network.
 
 mod election;
 mod hostile;

@@ -1,4 +1,4 @@
-//! Members that come, learn, are promoted and go.
+//! Tests for adding, promoting and removing members, and for restoring a configuration from a raft snapshot.
 
 use crate::lab::*;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, Message, MessageType};
@@ -9,9 +9,9 @@ fn change(kind: ConfChangeKind, node_id: u64) -> ConfChange {
     ConfChange { kind, node_id, ..ConfChange::default() }
 }
 
-/// Proposes, commits with the acknowledgements of `peers`, applies.
+/// Proposes a conf change, commits it with acknowledgments from `peers`, and applies it. Returns the messages sent.
 fn carry_out(raw: &mut RawNode, change: &ConfChange, peers: &[u64]) -> Vec<Message> {
-    raw.propose_conf_change(change).expect("it leads");
+    raw.propose_conf_change(change).expect("the leader accepts proposals");
     let mut sent = work(raw);
     for peer in peers {
         let acked = ack(raw, *peer, raw.last_index());
@@ -24,20 +24,20 @@ fn carry_out(raw: &mut RawNode, change: &ConfChange, peers: &[u64]) -> Vec<Messa
 fn a_second_conf_change_becomes_an_empty_entry_while_one_is_unapplied() {
     let mut raw = voters(&[1]).leading();
     let update = change(ConfChangeKind::UpdateNode, 1);
-    raw.propose_conf_change(&update).expect("it leads");
-    raw.propose_conf_change(&update).expect("the entry is there, but empty");
+    raw.propose_conf_change(&update).expect("the leader accepts proposals");
+    raw.propose_conf_change(&update).expect("the proposal is accepted as an empty entry");
     work(&mut raw);
     let kinds: Vec<_> = raw.storage().entries(2, 4, u64::MAX).iter().map(|e| e.kind).collect();
     assert_eq!(kinds, [EntryKind::ConfChange, EntryKind::Normal]);
-    raw.propose_conf_change(&update).expect("it leads");
+    raw.propose_conf_change(&update).expect("the leader accepts proposals");
     work(&mut raw);
-    assert_eq!(raw.storage().entries(4, 5, u64::MAX)[0].kind, EntryKind::ConfChange, "applied by now");
+    assert_eq!(raw.storage().entries(4, 5, u64::MAX)[0].kind, EntryKind::ConfChange, "accepted once the first change is applied");
 }
 
 #[test]
 fn a_new_leader_waits_until_everything_before_its_term_is_applied() {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1]).commit(1).leading();
-    raw.propose_conf_change(&change(ConfChangeKind::AddNode, 4)).expect("it leads");
+    raw.propose_conf_change(&change(ConfChangeKind::AddNode, 4)).expect("the leader accepts proposals");
     let acked = ack(&raw, 2, raw.last_index());
     step(&mut raw, acked);
     assert_eq!(raw.storage().entries(4, 5, u64::MAX)[0].kind, EntryKind::Normal, "entry 2 might be a conf change");
@@ -50,7 +50,7 @@ fn a_new_member_begins_at_the_last_index_and_counts_as_active() {
     let p = progress(&raw, 2);
     assert_eq!((p.state, p.next, p.match_index, p.recent_active), (ProgressState::Probe, 4, 0, true));
     ticks(&mut raw, ELECTION_TICK);
-    assert_eq!(raw.basic_status().role, Role::Leader, "its first quorum check forgives the silence");
+    assert_eq!(raw.basic_status().role, Role::Leader, "a new member counts as active in the first quorum check");
 }
 
 #[test]
@@ -78,8 +78,8 @@ fn applying_a_removal_may_commit_more_and_tells_everybody() {
         let acked = ack(&raw, peer, 1);
         step(&mut raw, acked);
     }
-    raw.propose_conf_change(&change(ConfChangeKind::RemoveNode, 4)).expect("it leads");
-    raw.propose("x".into()).expect("it leads");
+    raw.propose_conf_change(&change(ConfChangeKind::RemoveNode, 4)).expect("the leader accepts proposals");
+    raw.propose("x".into()).expect("the leader accepts proposals");
     work(&mut raw);
     for (peer, index) in [(2, 3), (3, 2)] {
         let acked = ack(&raw, peer, index);
@@ -98,7 +98,7 @@ fn a_removed_leader_leads_on_without_counting_itself_and_takes_no_proposals() {
     assert_eq!(raw.basic_status().role, Role::Leader);
     assert_eq!(raw.propose("x".into()), Err(Error::ProposalDropped));
     raw.tick();
-    assert_eq!(only(&work(&mut raw), MessageType::MsgHeartbeat).len(), 2, "its followers learn of the commit");
+    assert_eq!(only(&work(&mut raw), MessageType::MsgHeartbeat).len(), 2, "followers must still receive the commit index");
     let mut raw = voters(&[1, 2, 3]).with(|c| c.step_down_on_removal = true).leading();
     carry_out(&mut raw, &change(ConfChangeKind::RemoveNode, 1), &[2]);
     assert_eq!(raw.basic_status().role, Role::Follower);
@@ -107,7 +107,7 @@ fn a_removed_leader_leads_on_without_counting_itself_and_takes_no_proposals() {
 #[test]
 fn a_transfer_to_a_removed_member_is_given_up() {
     let mut raw = voters(&[1, 2, 3]).leading();
-    raw.propose_conf_change(&change(ConfChangeKind::RemoveNode, 3)).expect("it leads");
+    raw.propose_conf_change(&change(ConfChangeKind::RemoveNode, 3)).expect("the leader accepts proposals");
     work(&mut raw);
     raw.transfer_leader(3);
     let acked = ack(&raw, 2, raw.last_index());
@@ -127,7 +127,7 @@ fn node_0_and_updates_change_nothing() {
 fn the_last_voter_can_not_be_removed() {
     let mut raw = voters(&[1]).build();
     assert_eq!(raw.apply_conf_change(&change(ConfChangeKind::RemoveNode, 1)), Err("removed all voters".into()));
-    assert!(raw.member_config().voters.contains(1), "nothing changed");
+    assert!(raw.member_config().voters.contains(1), "the configuration must be unchanged");
 }
 
 #[test]
@@ -149,7 +149,7 @@ fn a_conf_change_that_nobody_could_read_is_refused_whole() {
     assert_eq!(raw.last_index(), 1);
 }
 
-/// A follower with three entries of term 1, all committed, gets a snapshot at 9.
+/// Sends a raft snapshot at index 9 to a follower with three committed entries. Returns the follower and its response.
 fn restore(conf_state: ConfState) -> (RawNode, Message) {
     let mut raw = voters(&[1, 2, 3]).terms(&[1, 1, 1]).commit(3).build();
     let mut image = snapshot(1, 9, &[]);
@@ -185,6 +185,6 @@ fn an_old_snapshot_is_ignored_and_one_of_what_is_in_the_log_only_commits() {
         let answer = step(&mut raw, snap).remove(0);
         (answer.index, raw.storage().first_index())
     };
-    assert_eq!(old(2, &[1, 1, 1], 3), (3, 1), "old");
-    assert_eq!(old(3, &[1, 1, 1, 1], 1), (3, 1), "it fast-forwards the commit index and keeps the log");
+    assert_eq!(old(2, &[1, 1, 1], 3), (3, 1), "a stale snapshot is ignored");
+    assert_eq!(old(3, &[1, 1, 1, 1], 1), (3, 1), "a matching snapshot advances the commit index and keeps the log");
 }

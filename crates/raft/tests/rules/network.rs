@@ -1,12 +1,11 @@
-//! Whole clusters with asynchronous storage over a hostile network, from seeds.
+//! Seeded randomized tests of clusters with asynchronous storage on a faulty network.
 //!
-//! Messages are lost, delayed, doubled, reordered and cut off; nodes crash and forget what was not written; logs are
-//! compacted; leadership is handed over; members come and go. Checked after every step:
-//! * *election safety*: one leader a term; a node's stored vote never changes within a term;
-//! * *log matching*: an index and a term name one entry, with one entry before it;
-//! * *leader completeness*: a leader has every entry that was applied anywhere in an earlier term;
-//! * *state machine safety*: everyone applies the same, in order, and only what is durable there;
-//! * *linearizable reads*: a read's index covers everything applied anywhere before it was asked for.
+//! Messages are lost, delayed, duplicated, reordered and partitioned. Nodes crash and lose unwritten state, logs are compacted, leadership is transferred, and membership changes. Every step checks:
+//! * *Election safety*: each term has at most one leader, and a stored vote never changes within a term.
+//! * *Log matching*: an index and term identify one entry and its predecessor.
+//! * *Leader completeness*: a leader has every entry that any node applied in an earlier term.
+//! * *State machine safety*: all nodes apply the same entries in order, and only once they are locally durable.
+//! * *Linearizable reads*: a read index covers every entry that any node applied before the read was requested.
 
 use api::raft::{
     ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState, Message, MessageType, Snapshot,
@@ -15,7 +14,7 @@ use api::raft::{
 use raft::{Config, LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, MemoryStorage, RawNode, Role};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// splitmix64
+/// A SplitMix64 pseudorandom number generator.
 pub struct Random(u64);
 
 impl Random {
@@ -39,14 +38,14 @@ impl Random {
     }
 }
 
-/// What survives a crash.
+/// A node's persistent state.
 #[derive(Clone, Default)]
 struct Disk {
     hard_state: HardState,
-    /// Written, but lost in a crash unless something after it is synced.
+    /// A hard state that was written but not synced. A crash loses it unless a later write is synced.
     unsynced: Option<HardState>,
     snapshot: Snapshot,
-    /// Behind the snapshot.
+    /// The entries that follow the raft snapshot.
     entries: Vec<Entry>,
 }
 
@@ -63,7 +62,7 @@ impl Disk {
     }
 
     fn write(&mut self, entry: &Entry) {
-        let at = entry.index.checked_sub(self.base() + 1).expect("behind the snapshot") as usize;
+        let at = entry.index.checked_sub(self.base() + 1).expect("the entry follows the snapshot") as usize;
         assert!(at <= self.entries.len(), "a gap before {}", entry.index);
         self.entries.truncate(at);
         self.entries.push(entry.clone());
@@ -86,15 +85,15 @@ struct Node {
     conf_state: ConfState,
 }
 
-/// What is known of the whole cluster; no node sees it.
+/// Cluster-wide observations, used to check the safety properties.
 #[derive(Default)]
 struct Witness {
     leaders: BTreeMap<u64, u64>,
-    /// Index and term → data and the term before.
+    /// Maps `(index, term)` to the entry's data and the term of its predecessor.
     entries: BTreeMap<(u64, u64), (bytes::Bytes, u64)>,
-    /// What was applied, and the term of the first node to do so.
+    /// Applied entries by index, each with the term in which it was first applied.
     applied: BTreeMap<u64, (Entry, u64)>,
-    /// What a read must cover.
+    /// Minimum valid read index for each read ID.
     reads: BTreeMap<u64, u64>,
     reads_done: usize,
 }
@@ -141,12 +140,12 @@ impl World {
             seed: self.random.next(),
             max_size_per_msg: 100,
             max_inflight_msgs: 4,
-            // Half of the seeds run as etcd does, the others with every combination.
+            // Even seeds enable PreVote and CheckQuorum as etcd does. Odd seeds cover all combinations.
             pre_vote: self.seed.is_multiple_of(2) || self.seed % 4 == 1,
             check_quorum: self.seed.is_multiple_of(2) || self.seed % 8 < 4,
             ..Config::default()
         };
-        let raw = RawNode::new(config, disk.storage()).expect("what was stored is sound");
+        let raw = RawNode::new(config, disk.storage()).expect("the stored state is valid");
         let (applied, conf_state) = (disk.base(), disk.snapshot.metadata.conf_state.clone());
         Node { raw, disk, appends: VecDeque::new(), applies: VecDeque::new(), applied, conf_state }
     }
@@ -159,7 +158,7 @@ impl World {
         1 + self.random.below(self.nodes.len() as u64)
     }
 
-    /// Something happens.
+    /// Performs one random action or fault.
     fn step(&mut self, changing: bool) {
         let id = self.any();
         match self.random.below(1000) {
@@ -183,12 +182,12 @@ impl World {
         self.check_leader(id);
     }
 
-    /// Takes what a node wants done.
+    /// Drains a node's `Ready`: checks confirmed reads, and queues storage work and messages.
     fn collect(&mut self, id: u64) {
         while self.node(id).raw.has_ready() {
             let ready = self.node(id).raw.ready();
             for state in ready.read_states {
-                let number = u64::from_be_bytes(state.request_ctx[..].try_into().expect("our own context"));
+                let number = u64::from_be_bytes(state.request_ctx[..].try_into().expect("the context is a read ID"));
                 let least = self.witness.reads[&number];
                 assert!(state.index >= least, "seed {}: a stale read at {} < {least}", self.seed, state.index);
                 self.witness.reads_done += 1;
@@ -219,7 +218,7 @@ impl World {
     fn deliver(&mut self, message: Message, lost: bool) {
         let (from, to) = (message.from, message.to);
         if message.kind == MessageType::MsgSnap {
-            // The transport knows whether it got a snapshot across.
+            // Report the raft snapshot's delivery status to the sender, as a real transport does.
             self.node(from).raw.report_snapshot(to, !lost);
             self.collect(from);
         }
@@ -230,7 +229,7 @@ impl World {
         }
     }
 
-    /// The log's writer does one append.
+    /// Completes the node's oldest pending append.
     fn store(&mut self, id: u64) {
         let Some(message) = self.node(id).appends.pop_front() else { return };
         self.write(id, &message);
@@ -244,14 +243,14 @@ impl World {
         let old = disk.unsynced.unwrap_or(disk.hard_state);
         let mut must_sync = !m.entries.is_empty() || m.snapshot.is_some();
         if m.term != 0 {
-            assert!(m.term >= old.term, "seed {seed}: the term went back");
+            assert!(m.term >= old.term, "seed {seed}: the term decreased");
             let changed = m.term == old.term && old.vote != 0 && m.vote != old.vote;
             assert!(!changed, "seed {seed}: node {id} voted twice in term {}", m.term);
             let promised = (m.term, m.vote) != (old.term, old.vote);
             disk.unsynced = Some(HardState { term: m.term, vote: m.vote, commit: m.commit });
             must_sync |= promised;
         }
-        // A commit index alone may be lost, unless something behind it in the log's file survives.
+        // A write of only the commit index may stay unsynced. Any later sync makes it durable.
         if must_sync || !lazy {
             disk.hard_state = disk.unsynced.take().unwrap_or(disk.hard_state);
         }
@@ -262,7 +261,7 @@ impl World {
             node.applied = snapshot.metadata.index;
             node.conf_state = snapshot.metadata.conf_state.clone();
             let (entry, _) = &self.witness.applied[&snapshot.metadata.index];
-            assert_eq!(entry.term, snapshot.metadata.term, "seed {seed}: a snapshot of another history");
+            assert_eq!(entry.term, snapshot.metadata.term, "seed {seed}: the snapshot's term conflicts with the applied entry");
         }
         let disk = &mut self.nodes[id as usize - 1].disk;
         for entry in &m.entries {
@@ -297,23 +296,23 @@ impl World {
         let (seed, index) = (self.seed, entry.index);
         let node = &mut self.nodes[id as usize - 1];
         if index <= node.applied {
-            // A snapshot overtook it.
+            // A raft snapshot installed in the meantime already covers this entry.
             return;
         }
         assert_eq!(index, node.applied + 1, "seed {seed}: node {id} applies out of order");
         let durable = index <= node.disk.base() || node.disk.term(index) == Some(entry.term);
-        assert!(durable, "seed {seed}: node {id} applies {index}, which is not durable there");
+        assert!(durable, "seed {seed}: node {id} applied entry {index} before it was durable");
         let term = node.raw.basic_status().hard_state.term;
         let (known, _) = self.witness.applied.entry(index).or_insert((entry.clone(), term));
-        assert_eq!(known, entry, "seed {seed}: node {id} applies something else at {index}");
+        assert_eq!(known, entry, "seed {seed}: node {id} applied a different entry at {index}");
         node.applied = index;
         if entry.kind == EntryKind::ConfChange {
-            let change = ConfChange::decode(entry.data.clone()).expect("we proposed it");
-            // A change that nobody can carry out is one for nobody.
+            let change = ConfChange::decode(entry.data.clone()).expect("the test proposed a valid conf change");
+            // An invalid change fails on every node, so treat it as a no-op.
             let nothing = ConfChange::default();
             node.conf_state = match node.raw.apply_conf_change(&change) {
                 Ok(state) => state,
-                Err(_) => node.raw.apply_conf_change(&nothing).expect("nothing is always possible"),
+                Err(_) => node.raw.apply_conf_change(&nothing).expect("a no-op change is always valid"),
             };
         }
     }
@@ -362,7 +361,7 @@ impl World {
         if index <= disk.base() || node.raw.basic_status().applied < index {
             return;
         }
-        let term = disk.term(index).expect("applied, so durable");
+        let term = disk.term(index).expect("applied entries are durable");
         let metadata = SnapshotMetadata { conf_state: node.conf_state.clone(), index, term };
         let snapshot = Snapshot { metadata, ..Snapshot::default() };
         disk.entries.drain(..(index - disk.base()) as usize);
@@ -391,23 +390,21 @@ impl World {
         }
         let term = status.hard_state.term;
         let known = self.witness.leaders.insert(term, id);
-        assert!(known.is_none_or(|k| k == id), "seed {}: {known:?} and {id} lead term {term}", self.seed);
+        assert!(known.is_none_or(|k| k == id), "seed {}: both {known:?} and {id} are leader of term {term}", self.seed);
         if known.is_none() {
             let durable = self.nodes[id as usize - 1].disk.hard_state;
-            assert_eq!((durable.term, durable.vote), (term, id), "seed {}: it could lead this term twice", self.seed);
+            assert_eq!((durable.term, durable.vote), (term, id), "seed {}: the leader's own vote is not durable", self.seed);
             for (index, (entry, applied_in)) in &self.witness.applied {
                 let own = raw.term(*index);
                 let has = own == Some(entry.term) || *index < raw.storage().first_index();
-                assert!(has || *applied_in >= term, "seed {}: leader {id} of {term} lacks {index}", self.seed);
+                assert!(has || *applied_in >= term, "seed {}: leader {id} of term {term} lacks entry {index}", self.seed);
             }
         }
     }
 
-    /// Nothing is lost any more: everybody catches up.
+    /// Ends all network faults and checks that every node catches up.
     ///
-    /// Only fixed memberships promise that. If a leader crashes just after it removed one of two voters, with the
-    /// commit index not durable, each may need the other for ever: it as a voter, the removed one as a candidate. etcd
-    /// has the same hole.
+    /// This is guaranteed only with fixed membership. If a leader crashes just after removing one of two voters, before its commit index is durable, the two nodes may never elect a leader again. Go etcd has the same limitation.
     fn heal(&mut self) {
         self.healed = true;
         self.cut.clear();
@@ -429,7 +426,7 @@ impl World {
                 self.deliver(message, false);
             }
         }
-        assert!(self.witness.applied.len() > before, "seed {}: nothing goes on after the network healed", self.seed);
+        assert!(self.witness.applied.len() > before, "seed {}: no progress after the network healed", self.seed);
         let last = self.witness.applied.keys().next_back().copied();
         for (id, node) in (1..).zip(&self.nodes) {
             assert_eq!(Some(node.applied), last, "seed {}: node {id} did not catch up", self.seed);
@@ -437,7 +434,7 @@ impl World {
     }
 }
 
-/// Runs seeds and says what they saw, so that a test which sees nothing fails.
+/// Runs the seeds, and fails if they produced too few elections, entries or reads to be meaningful.
 fn run(seeds: std::ops::Range<u64>, size: u64, voters: u64, changing: bool) {
     let (mut leaders, mut applied, mut reads) = (0, 0, 0);
     for seed in seeds.clone() {

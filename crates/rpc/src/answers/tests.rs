@@ -1,4 +1,4 @@
-//! Golden bytes out.
+//! Tests of response encoding against golden bytes.
 
 use super::*;
 use api::pb::grpc_health_v1::HealthCheckResponse;
@@ -6,7 +6,7 @@ use http_body::Body as _;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// Four bytes on the wire.
+/// A small message whose length-prefixed encoding is `GOLDEN`.
 const MESSAGE: HealthCheckResponse = HealthCheckResponse { status: 300 };
 const GOLDEN: &[u8] = b"\0\0\0\0\x03\x08\xac\x02";
 
@@ -18,7 +18,7 @@ fn never() -> End {
     End::new(None, None, None)
 }
 
-/// Data and trailers, in order.
+/// Collects the frames of `body` in order: data as `Ok`, trailers as `Err`.
 async fn all(mut body: Body) -> Vec<Result<Bytes, HeaderMap>> {
     let mut all = Vec::new();
     while let Some(Ok(frame)) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
@@ -51,7 +51,7 @@ fn compressed_messages_carry_the_flag_and_their_packed_length() {
     assert_eq!(prefix[0], 1);
     assert_eq!(prefix[1..], u32::try_from(packed.len()).unwrap().to_be_bytes());
     assert_eq!(crate::gzip::inflate(packed, 100).unwrap(), GOLDEN[PREFIX..]);
-    assert_eq!(frame(&HealthCheckResponse::default(), true).unwrap(), [0; PREFIX][..], "nothing is not compressed");
+    assert_eq!(frame(&HealthCheckResponse::default(), true).unwrap(), [0; PREFIX][..], "an empty message must not be compressed");
 }
 
 #[test]
@@ -89,7 +89,7 @@ async fn an_error_ends_a_stream_after_what_came_before_it() {
     assert_eq!(all[0].as_ref().unwrap(), GOLDEN);
     assert_eq!(told(all[1].as_ref().unwrap_err()), ("5", Some("gone")));
     assert_eq!(all.len(), 2);
-    assert!(out.is_closed(), "nothing more is taken");
+    assert!(out.is_closed(), "the source must be dropped after an error");
 }
 
 #[tokio::test(start_paused = true)]
@@ -109,7 +109,7 @@ async fn a_large_message_is_the_same_in_pieces() {
         |n: u8| api::pb::mvccpb::KeyValue { key: vec![n].into(), value: vec![n; 5000].into(), ..Default::default() };
     let range = api::pb::etcdserverpb::RangeResponse { kvs: (0..200).map(pair).collect(), ..Default::default() };
     let store::Ranged::Large(encoded) = store::Ranged::of(range.clone(), &|_| ()) else {
-        unreachable!("a megabyte is large")
+        unreachable!("a 1 MB range response must use the large encoding")
     };
     for gzip in [false, true] {
         let whole = all(Body::of(&range, gzip).unwrap()).await;
@@ -121,7 +121,7 @@ async fn a_large_message_is_the_same_in_pieces() {
     }
 }
 
-/// How often a body has nothing for now.
+/// Drains `body` and returns how many times it returned `Pending`.
 async fn pauses(mut body: Body) -> usize {
     let mut pauses = 0;
     let mut poll = |cx: &mut Context<'_>| {

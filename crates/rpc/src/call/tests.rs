@@ -1,4 +1,4 @@
-//! Whole calls over HTTP/2, in memory. Codes and texts are what Go etcd v3.7.1 answered to the same bytes.
+//! End-to-end tests of calls over in-memory HTTP/2. The expected codes and messages are those that Go etcd v3.7.1 returned for the same bytes.
 
 use super::*;
 use crate::backend::{Pieces, Told, WatchStream};
@@ -23,7 +23,7 @@ const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
 const KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
-/// Counts the bytes of keys, prolongs leases by their number, number 0 after a second, and never answers a put.
+/// A fake member. Range returns the key's length as the count. LeaseKeepAlive returns the lease ID as the TTL, with a one-second delay for ID 0. Put never completes.
 pub(crate) struct Fake {
     leader: watch::Sender<bool>,
     renewed: Arc<AtomicUsize>,
@@ -134,7 +134,7 @@ struct Server {
     port: Arc<Port<Fake>>,
 }
 
-/// What a client sees of a call.
+/// The result of a call as observed by the client.
 #[derive(Debug, Default, PartialEq)]
 struct Seen {
     data: Vec<u8>,
@@ -170,7 +170,7 @@ impl Server {
         Server { client, stop, port }
     }
 
-    /// Sends a request and, unless `more` is to follow, its end.
+    /// Sends a request, and half-closes the stream unless `more` is set.
     async fn send(
         &self,
         path: &str,
@@ -192,7 +192,7 @@ impl Server {
         seen(self.send(path, fields, body, false).await.0).await
     }
 
-    /// Code and text alone.
+    /// Makes a call and returns only its status code and message.
     async fn told(&self, path: &str, body: &[u8]) -> (String, String) {
         let seen = self.ask(path, &[], body).await;
         (seen.code, seen.text)
@@ -246,7 +246,7 @@ async fn a_unary_call_is_answered_once_its_request_is_there() {
     let server = Server::start().await;
     let fine = |count_: i64| Seen { data: count(count_), code: "0".into(), ..Default::default() };
     assert_eq!(server.ask(RANGE, &[], &key(3)).await, fine(3));
-    // What follows means nothing, as in grpc-go.
+    // As in grpc-go, data after the first message is ignored.
     let (response, mut stream) = server.send(RANGE, &[], &key(4), true).await;
     stream.send_data(Bytes::from_static(&[0xff; 9]), true).unwrap();
     assert_eq!(seen(response).await, fine(4));
@@ -256,8 +256,7 @@ async fn a_unary_call_is_answered_once_its_request_is_there() {
     assert_eq!(seen(response).await, fine(6));
 }
 
-/// Clients send the end of a call's requests in a frame of its own. h2 ends a connection that has seen 1024 streams reset
-/// before their end came.
+/// Clients send END_STREAM in a separate frame. Responding before it arrives resets the stream, and h2 closes a connection after 1024 such resets.
 #[tokio::test]
 async fn many_calls_whose_end_comes_late_are_answered() {
     let server = Server::start().await;
@@ -337,14 +336,14 @@ async fn keepalives_are_answered_in_order_and_before_what_is_wrong_after_them() 
     let seen = server.ask(KEEP_ALIVE, &[], &[&lease(4)[..], b"\x09\0\0\0\0"].concat()).await;
     assert_eq!((seen.data, seen.code.as_str()), (prolonged(4), "13"));
     assert_eq!(server.ask(KEEP_ALIVE, &[], b"").await.code, "0");
-    // More than may be on their way.
+    // Send more keepalives than the in-flight limit.
     let (ids, mut data) = (1..=3000, Vec::new());
     let seen = server.ask(KEEP_ALIVE, &[], &ids.clone().flat_map(lease).collect::<Vec<u8>>()).await;
     ids.for_each(|id| data.extend(prolonged(id)));
     assert!(seen.data == data && seen.code == "0");
 }
 
-/// As in grpc-go, but for the stream whose client may be waiting for a sign of life before it asks.
+/// As in grpc-go, response headers wait for the first message. An idle stream gets them immediately, because its client may wait for them before sending a request.
 #[tokio::test(start_paused = true)]
 async fn the_head_of_a_keepalive_stream_waits_for_an_answer_on_its_way() {
     let server = Server::start().await;
@@ -367,14 +366,14 @@ async fn the_head_of_a_keepalive_stream_waits_for_an_answer_on_its_way() {
     }
 }
 
-/// Their answers wait for the client; their leases do not.
+/// Lease renewals must not wait for the client to read earlier responses.
 #[tokio::test(start_paused = true)]
 async fn keepalives_count_though_nobody_reads_their_answers() {
     let server = Server::with(h2::client::Builder::new().initial_window_size(50)).await;
     let (response, mut stream) = server.send(KEEP_ALIVE, &[], &lease(1), true).await;
     for id in 2..=500 {
         stream.send_data(lease(id).into(), false).unwrap();
-        // Each comes when the window is full of the answers before it.
+        // Let earlier responses fill the flow control window before the next request arrives.
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(server.port.services.0.renewed.load(Ordering::Relaxed), 500);
@@ -414,12 +413,12 @@ async fn a_stop_ends_endless_calls_and_waits_for_the_others() {
     let (health, _health) = server.send("/grpc.health.v1.Health/Watch", &[], &[0; 5], false).await;
     let mut body = watching.await.unwrap().into_body();
     assert_eq!(body.data().await.unwrap().unwrap(), framed(&pb::WatchResponse { watch_id: 7, ..Default::default() }));
-    // Half-closing does not end it.
+    // Half-closing does not end a watch stream.
     requests.send_data(Bytes::new(), true).unwrap();
     server.stop.send_replace(true);
     assert_eq!(body.trailers().await.unwrap().unwrap()["grpc-status"], "14");
     assert_eq!(seen(health).await.code, "14");
-    assert!(tokio::time::timeout(Duration::from_secs(60), put).await.is_err(), "a put stays open");
+    assert!(tokio::time::timeout(Duration::from_secs(60), put).await.is_err(), "shutdown must not cancel a pending put");
     assert_eq!(server.ask(RANGE, &[], &key(1)).await.code, "0");
 }
 
@@ -457,7 +456,7 @@ async fn unknown_names_are_refused_in_grpc_gos_words() {
     }
 }
 
-/// GHSA-q8m4-xhhv-38mg: calls were open because their handlers did not ask.
+/// Guards against bugs like GHSA-q8m4-xhhv-38mg, where methods were unprotected because their handlers skipped authorization.
 #[test]
 fn only_health_is_open_and_only_recipes_leave_it_to_their_calls() {
     for service in crate::methods::Service::<Fake>::ALL {

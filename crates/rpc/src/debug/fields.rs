@@ -1,20 +1,19 @@
-//! The fields of HTTP/2 requests on standard error, in the words of Go's http2 with `GODEBUG=http2debug=2`: scripts look there
-//! for the `:authority` that a client sent.
+//! Prints HTTP/2 request headers to stderr in the format of Go's `GODEBUG=http2debug=2`. Scripts use this output to check the `:authority` that a client sent.
 
 use http::{HeaderName, Request};
 use std::io::Write as _;
 
-/// What tells who somebody is: its value is not printed.
+/// Headers that carry credentials. Their values are redacted.
 const SECRET: [&str; 3] = ["authorization", "cookie", "token"];
-/// What follows it is a field of gRPC where a request of JSON has it.
+/// Prefix of the HTTP headers that the gateway forwards as gRPC metadata.
 const GATEWAY: &str = "grpc-metadata-";
 
-/// Prints those of a request, a line each.
+/// Prints the headers of `request` to stderr, one per line.
 pub(crate) fn print<B>(request: &Request<B>) {
     let time = jiff::Timestamp::now().strftime("%Y/%m/%d %H:%M:%S");
     for (name, value) in fields(request) {
         let (name, value) = (go::quote(&name), go::quote(&value));
-        // Nobody may be there to read it.
+        // Ignore errors, because stderr may be closed.
         let _ = writeln!(std::io::stderr(), "{time} http2: decoded hpack field header field {name} = {value}");
     }
 }
@@ -47,7 +46,7 @@ mod tests {
             .header("te", "b")
             .header("Grpc-Metadata-Token", "c")
             .body(());
-        let fields = fields(&request.expect("it is well-formed"));
+        let fields = fields(&request.expect("the test request is valid"));
         let told: Vec<_> = fields.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
         let pseudo = [(":method", "POST"), (":scheme", "http"), (":path", "/b"), (":authority", "a:1")];
         assert_eq!(told, [&pseudo[..], &[("token", "…"), ("te", "b"), ("grpc-metadata-token", "…")]].concat());

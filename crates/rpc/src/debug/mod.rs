@@ -1,5 +1,4 @@
-//! Pages for those who look into a member: profiles (`--enable-pprof`, and at debug level) and the calls and events that it
-//! remembers (debug level alone). Who may reach the client port over HTTP may read them, as in Go.
+//! Debug endpoints: profiles (with `--enable-pprof` or the debug log level), and recent calls and events (debug log level only). As in Go etcd, any client with HTTP access to the client port can read them.
 
 mod events;
 pub(crate) mod fields;
@@ -14,15 +13,15 @@ use http::Response;
 use http::{Request, StatusCode};
 use hyper::body::Incoming;
 
-/// As of now, calls are remembered for `/debug/requests`.
+/// Starts recording calls for `/debug/requests`.
 pub(crate) use requests::remember;
 
-/// Whether a query asks for something, for the fuzzer.
+/// Fuzzing entry point that returns whether `query` contains addresses or selects a list.
 pub(crate) fn understands(query: &str) -> bool {
     pprof::addresses(query).count() + usize::from(html::Asked::of(query).list.is_some()) > 0
 }
 
-/// Answers what lies below `/debug/pprof/` of a proxy; `None` of anything else.
+/// Serves `/debug/pprof/` for a proxy. Returns `None` for any other path.
 pub async fn profiles(
     request: Request<Incoming>,
 ) -> Option<Response<impl http_body::Body<Data = bytes::Bytes, Error = std::convert::Infallible>>> {
@@ -34,7 +33,7 @@ pub async fn profiles(
     Some(serve(&web, &path, request).await)
 }
 
-/// Answers what lies below `/debug/`, but for `/debug/vars`.
+/// Serves the paths under `/debug/`, except `/debug/vars`.
 pub(crate) async fn serve(web: &Web, path: &str, request: Request<Incoming>) -> Response<Body> {
     let query = request.uri().query().unwrap_or_default().to_owned();
     match path {

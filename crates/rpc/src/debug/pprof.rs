@@ -1,6 +1,6 @@
-//! `/debug/pprof/…`, as Go's net/http/pprof has it: profiles that `go tool pprof` reads. Of what is named after Go's runtime
-//! there is what this program has: threads for goroutines, jemalloc's samples for the heap. Contention is not sampled:
-//! its profiles are empty, as Go's are for a program that does not ask for samples, but for its runtime's own locks.
+//! Serves `/debug/pprof/` like Go's net/http/pprof, with profiles that `go tool pprof` can read.
+//!
+//! Profiles of the Go runtime map to their closest equivalent: threads for goroutines, and jemalloc samples for the heap. Contention is not sampled, so the block and mutex profiles are empty. A Go program that does not enable sampling behaves the same, apart from runtime-internal locks.
 
 use crate::answers::Body;
 use crate::gateway::elsewhere;
@@ -16,28 +16,29 @@ use profile::{Profile, symbols, threads};
 use std::fmt::Write as _;
 use std::time::Duration;
 
-/// How long processors are watched unless said otherwise, and at most: samples are kept until the end. Seconds.
+/// Default duration of a CPU profile in seconds.
 const DEFAULT_S: u64 = 30;
+/// Maximum duration of a CPU profile in seconds. Samples are held in memory until the profile ends.
 const MAX_S: u64 = 3600;
-/// Bytes of addresses whose names are asked for.
+/// Maximum size in bytes of the address list in a symbol lookup request.
 const ADDRESSES_MAX: usize = 1 << 20;
 
-/// Names and what they stand for.
+/// Profile names and their descriptions for the index page.
 const PROFILES: [(&str, &str); 9] = [
-    ("allocs", "A sampling of all memory allocations since the start"),
-    ("block", "Waits for locks and queues: not sampled, so empty"),
-    ("cmdline", "The command line of this program"),
-    ("goroutine", "The threads of this program, without their stacks"),
-    ("heap", "A sampling of the memory that is held"),
-    ("mutex", "Holders of locks that others wait for: not sampled, so empty"),
-    ("profile", "Processor time. Its duration stands in the GET parameter seconds"),
-    ("symbol", "Names of functions for addresses, given in a query or a body, separated by plus signs"),
-    ("threadcreate", "The threads of this program, without their stacks"),
+    ("allocs", "A sampling of all past memory allocations"),
+    ("block", "Blocking on synchronization primitives. Always empty, because oxetcd does not sample it"),
+    ("cmdline", "The command line invocation of the current program"),
+    ("goroutine", "All current threads, without stack traces"),
+    ("heap", "A sampling of memory allocations of live objects"),
+    ("mutex", "Holders of contended mutexes. Always empty, because oxetcd does not sample them"),
+    ("profile", "CPU profile. You can specify the duration in the seconds GET parameter"),
+    ("symbol", "Maps given program counters to function names. Counters can be specified in a GET raw query or POST body, multiple counters are separated by '+'"),
+    ("threadcreate", "All current threads, without stack traces"),
 ];
 
 type Answer = Result<Response<Body>, (StatusCode, String)>;
 
-/// Answers one.
+/// Serves `/debug/pprof/<name>`.
 pub(super) async fn serve(name: &str, query: &str, body: Incoming) -> Response<Body> {
     let outcome = match name {
         "" => Ok(index()),
@@ -50,7 +51,7 @@ pub(super) async fn serve(name: &str, query: &str, body: Incoming) -> Response<B
         "block" => contention("block", query).await,
         "mutex" => contention("mutex", query).await,
         "trace" => {
-            let text = "oxetcd does not measure what Go's execution traces show: see docs/COMPAT.md";
+            let text = "oxetcd does not support Go execution traces; see docs/COMPAT.md";
             Err((StatusCode::NOT_IMPLEMENTED, text.to_owned()))
         }
         _ => Err((StatusCode::NOT_FOUND, "Unknown profile".to_owned())),
@@ -73,7 +74,7 @@ fn index() -> Response<Body> {
     answer(StatusCode::OK, HeaderValue::from_static("text/html; charset=utf-8"), page)
 }
 
-/// A parameter that is a number; 0 where it is absent or none, as in Go.
+/// Returns the numeric query parameter `name`. As in Go, a missing or invalid value is 0.
 fn number(query: &str, name: &str) -> u64 {
     let given = pairs(query).into_iter().find(|(key, _)| key == name);
     given.and_then(|(_, value)| value.parse().ok()).unwrap_or(0)
@@ -94,12 +95,12 @@ fn download(name: &'static str, profile: Vec<u8>) -> Response<Body> {
     response
 }
 
-/// Watches processors. Who goes away ends it.
+/// Collects a CPU profile. Sampling stops if the client disconnects.
 async fn processors(query: &str) -> Answer {
     let seconds = match number(query, "seconds") {
         0 => DEFAULT_S,
         seconds if seconds > MAX_S => {
-            return Err((StatusCode::BAD_REQUEST, format!("seconds={seconds}: a profile may last {MAX_S} s")));
+            return Err((StatusCode::BAD_REQUEST, format!("invalid seconds={seconds}: the maximum profile duration is {MAX_S} s")));
         }
         seconds => seconds,
     };
@@ -144,7 +145,7 @@ async fn listed(name: &str, query: &str) -> Answer {
     })
 }
 
-/// Without samples, in Go's form.
+/// Returns an empty block or mutex profile in Go's format.
 async fn contention(name: &'static str, query: &str) -> Answer {
     let duration = delta_duration(query)?.unwrap_or_default();
     tokio::time::sleep(duration).await;
@@ -156,7 +157,7 @@ async fn contention(name: &'static str, query: &str) -> Answer {
     Ok(download(name, Profile::new(&types).with_period(types[0], 1).over(duration).into_bytes()))
 }
 
-/// Returns the duration of the delta profile that `seconds` asks for, if any. The error texts are Go's.
+/// Returns the duration of the delta profile requested with the `seconds` parameter, if any. The error messages match Go's.
 fn delta_duration(query: &str) -> Result<Option<Duration>, (StatusCode, String)> {
     if !pairs(query).iter().any(|(key, value)| key == "seconds" && !value.is_empty()) {
         return Ok(None);
@@ -169,7 +170,7 @@ fn delta_duration(query: &str) -> Result<Option<Duration>, (StatusCode, String)>
     Err((StatusCode::BAD_REQUEST, error.to_owned()))
 }
 
-/// As many answers as addresses that lie in functions.
+/// Resolves addresses to function names, one per line. Addresses outside any function are omitted.
 async fn symbol(query: &str, body: Incoming) -> Answer {
     let asked = match query {
         "" => gathered(body).await?,
@@ -188,7 +189,7 @@ async fn symbol(query: &str, body: Incoming) -> Answer {
     Ok(said(StatusCode::OK, text))
 }
 
-/// `0x55d0+0x55e8`: decimal or hexadecimal; what is no number is passed over, as in Go.
+/// Parses a list of decimal or hexadecimal addresses such as `0x55d0+0x55e8`. As in Go, invalid entries are skipped.
 pub(crate) fn addresses(text: &str) -> impl Iterator<Item = usize> {
     text.split('+').filter_map(|word| {
         let word = word.trim();
@@ -205,7 +206,7 @@ async fn gathered(body: Incoming) -> Result<Bytes, (StatusCode, String)> {
     let mut all = Vec::new();
     while let Some(piece) = source.next().await {
         if all.len() + piece.len() > ADDRESSES_MAX {
-            return Err((StatusCode::PAYLOAD_TOO_LARGE, format!("addresses may take {ADDRESSES_MAX} bytes")));
+            return Err((StatusCode::PAYLOAD_TOO_LARGE, format!("address list exceeds the limit of {ADDRESSES_MAX} bytes")));
         }
         all.extend_from_slice(&piece);
     }

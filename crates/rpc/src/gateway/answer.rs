@@ -1,4 +1,4 @@
-//! From a gRPC response inside the process to an HTTP one: a message becomes its JSON, a stream's messages a line each.
+//! Converts an in-process gRPC response to HTTP: a JSON object for a unary call, and one line of JSON per message for a stream.
 
 use super::error::{JSON, line, refused, refused_stream};
 use super::json::{encode_answer, escape_html};
@@ -15,13 +15,13 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tonic::{Code, Status};
 
-/// Bytes from which on a message is worked on elsewhere: so much takes about a millisecond, and the thread serves others.
+/// Maximum size in bytes of a message that is converted on the network thread, which takes about 1 ms. Larger messages use the blocking pool.
 pub(crate) const HERE_MAX: usize = 64 << 10;
 
-/// What grpc-gateway passes on of a response's head.
+/// The header in which grpc-gateway forwards the content type of the gRPC response.
 const CONTENT_TYPE_OF_CALL: HeaderName = HeaderName::from_static("grpc-metadata-content-type");
 
-/// The messages of a gRPC response, and how it ended.
+/// Reads the messages and the final status from a gRPC response body.
 struct Replies {
     body: Body,
     held: BytesMut,
@@ -34,7 +34,7 @@ impl Replies {
         Replies { body: response.into_body(), held: BytesMut::new(), end }
     }
 
-    /// The next message; `None` after the last of a call that went well.
+    /// Polls for the next message or error. Returns `None` after the last message of a successful call.
     fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Bytes, Status>>> {
         loop {
             if let Some(message) = self.split() {
@@ -50,7 +50,7 @@ impl Replies {
                     Ok(data) => self.held.extend_from_slice(&data),
                     Err(frame) => self.end = frame.into_trailers().ok().and_then(|t| Status::from_header_map(&t)),
                 },
-                None => self.end = Some(Status::internal("the call ended without a word")),
+                None => self.end = Some(Status::internal("gRPC response ended without a status")),
                 Some(Err(never)) => match never {},
             }
         }
@@ -68,14 +68,14 @@ impl Replies {
     }
 }
 
-/// The answer of a call with one message.
+/// Converts a unary gRPC response to a JSON response.
 pub(crate) async fn unary(owner: &Owner, kind: MessageDescriptor, response: Response<Body>) -> Response<Body> {
     let mut replies = Replies::new(response);
     let mut message = Bytes::new();
     while let Some(reply) = replies.next().await {
         match reply {
             Ok(reply) => message = reply,
-            // grpc-gateway tells nothing of the call's head where it failed.
+            // grpc-gateway does not forward response metadata for a failed call.
             Err(why) => return refused(&why),
         }
     }
@@ -92,14 +92,14 @@ pub(crate) async fn unary(owner: &Owner, kind: MessageDescriptor, response: Resp
     }
 }
 
-/// Runs what takes long, without keeping this thread's other calls waiting.
+/// Runs `work` on the blocking thread pool so that it does not delay other calls on this thread.
 pub(crate) async fn elsewhere<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
     tokio::task::spawn_blocking(work).await.unwrap_or_else(|e| Err(e.to_string()))
 }
 
-/// The answer of a call with a stream of messages. It begins with the first of them, as grpc-gateway's.
+/// Converts a streaming gRPC response to newline-delimited JSON. As in grpc-gateway, the headers wait for the first message.
 pub(crate) async fn stream(owner: &Owner, kind: MessageDescriptor, response: Response<Body>) -> Response<Body> {
     let mut replies = Replies::new(response);
     match replies.next().await {
@@ -124,7 +124,7 @@ fn with_metadata(mut response: Response<Body>) -> Response<Body> {
     response
 }
 
-/// `{"result":{…}}`, a line each.
+/// A streaming body that writes each message as one line of the form `{"result":{...}}`.
 struct Lines {
     first: Option<Bytes>,
     replies: Replies,

@@ -1,4 +1,4 @@
-//! gRPC's errors as HTTP has them (grpc-gateway's `HTTPStatusFromCode`, google.rpc.Status).
+//! Maps gRPC errors to HTTP responses, following grpc-gateway's `HTTPStatusFromCode` and `google.rpc.Status`.
 
 use crate::answers::Body;
 use http::header::{CONTENT_TYPE, WWW_AUTHENTICATE};
@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 pub(crate) const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// Canceled: nginx's number, which has no name.
+/// nginx's non-standard HTTP status code, which grpc-gateway uses for canceled calls.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
 
 pub(crate) fn http_status(code: Code) -> StatusCode {
@@ -28,7 +28,7 @@ pub(crate) fn http_status(code: Code) -> StatusCode {
     }
 }
 
-/// `{"code":N,"message":"…"}`; an empty message is left out.
+/// Formats a status as `{"code":N,"message":"..."}`, omitting an empty message.
 fn told(why: &Status) -> serde_json::Value {
     match why.message() {
         "" => json!({"code": why.code() as i32}),
@@ -36,7 +36,7 @@ fn told(why: &Status) -> serde_json::Value {
     }
 }
 
-/// The answer of a call that failed.
+/// Builds the HTTP response for a failed call.
 pub(crate) fn refused(why: &Status) -> Response<Body> {
     let mut response = with(http_status(why.code()), told(why).to_string());
     if why.code() == Code::Unauthenticated
@@ -47,21 +47,21 @@ pub(crate) fn refused(why: &Status) -> Response<Body> {
     response
 }
 
-/// A call that is none: `code` is gRPC's for `status`, as grpc-gateway's routing has it.
+/// Builds grpc-gateway's response to a request that matches no route. `code` is the gRPC equivalent of `status`.
 pub(crate) fn no_route(status: StatusCode, code: Code, message: &str) -> Response<Body> {
     with(status, told(&Status::new(code, message)).to_string())
 }
 
-/// A stream that failed before its first message.
+/// Builds the HTTP response for a stream that failed before its first message.
 pub(crate) fn refused_stream(why: &Status) -> Response<Body> {
     with(http_status(why.code()), line(why))
 }
 
-/// The end of a stream that failed: its last line.
+/// Formats the last line of a failed stream, `{"error":{...}}`.
 pub(crate) fn line(why: &Status) -> String {
     let json = json!({"error": told(why)}).to_string();
     let escaped = super::json::escape_html(json.into_bytes());
-    // Escapes only stand for text.
+    // Escaping preserves valid UTF-8, so the conversion is lossless.
     String::from_utf8_lossy(&escaped).into_owned() + "\n"
 }
 

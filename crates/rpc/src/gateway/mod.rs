@@ -1,11 +1,11 @@
-//! etcd's HTTP/JSON gateway, `POST /v3/…` (reference/http.md section 6): the same calls as gRPC, made inside the process.
+//! The HTTP/JSON gateway (`POST /v3/...`), which translates requests into in-process gRPC calls.
 //!
 //! ```text
-//! body ─► values ─► json::decode_request ─► dispatch::grpc ─► answer ─► json::encode_answer ─► body
-//! websocket ─┘      (one, or each of a stream)   (rules, limits and metrics of every other call)
+//! body ─► values ─► json::decode_request ─► dispatch::grpc ─► response ─► json::encode_response ─► body
+//! websocket ─┘      (once per message)      (same checks, limits and metrics as any other call)
 //! ```
 //!
-//! Go's gateway dials its own server; here the call is handed over as it is, with the same headers.
+//! Go etcd's gateway connects to its own gRPC server. This one dispatches the call directly, with the same metadata.
 
 mod answer;
 mod error;
@@ -37,22 +37,22 @@ use tonic::{Code, Status};
 pub(crate) use values::Scanner;
 use values::Values;
 
-/// Requests of a stream that are read ahead.
+/// Number of stream requests that are decoded ahead of the call.
 const AHEAD: usize = 1;
-/// Messages' own prefix for headers that become metadata.
+/// Prefix of the HTTP headers that are forwarded as gRPC metadata.
 const METADATA: &str = "grpc-metadata-";
 
 /// A request to the gateway, without its body.
 pub(crate) struct Asked {
     pub method: Method,
-    /// Its path, decoded.
+    /// The percent-decoded request path.
     pub path: String,
     pub headers: HeaderMap,
     /// The connection, without its TLS identity: a client certificate does not authenticate a gateway request.
     pub visitor: Visitor,
 }
 
-/// Answers a request.
+/// Serves a gateway request whose JSON body is read from `source`.
 pub(crate) async fn serve<M: Member>(port: Arc<Port<M>>, asked: Asked, mut source: Source) -> Response<Body> {
     let Some(path) = routes::method_of(&asked.path) else {
         source.spend().await;
@@ -60,7 +60,7 @@ pub(crate) async fn serve<M: Member>(port: Arc<Port<M>>, asked: Asked, mut sourc
     };
     let method = match overridden(&asked) {
         Some(method) => {
-            // Go reads the form, and so the body, before it looks further.
+            // grpc-gateway parses the form at this point, which consumes the body.
             source = Source::pieces([]);
             method
         }
@@ -113,7 +113,7 @@ fn memory_limit(max_message: usize) -> usize {
     max_message.saturating_mul(32).max(512 << 20)
 }
 
-/// What `X-HTTP-Method-Override` makes of a form's POST (grpc-gateway honours it for nothing else).
+/// Returns the method from `X-HTTP-Method-Override`. As in grpc-gateway, the header only applies to a form POST.
 fn overridden(asked: &Asked) -> Option<Method> {
     let form = asked.headers.get(CONTENT_TYPE).is_some_and(|v| v == "application/x-www-form-urlencoded");
     let named = asked.headers.get("x-http-method-override").filter(|v| !v.is_empty())?;
@@ -121,7 +121,7 @@ fn overridden(asked: &Asked) -> Option<Method> {
     (form && asked.method == Method::POST).then(method).flatten()
 }
 
-/// The request of a call that has one; an empty body is an empty message.
+/// Reads and converts the only request of a unary or server-streaming call. An empty body is an empty message.
 async fn first(values: &mut Values, kind: MessageDescriptor) -> Result<Bytes, Status> {
     let value = values.next().await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
     // The conversion continues on another thread if the client cancels, so the claim goes with the value.
@@ -136,8 +136,7 @@ async fn decoded(kind: MessageDescriptor, value: Bytes) -> Result<Bytes, String>
     }
 }
 
-/// Hands a stream's requests on until they end, or the call does. As grpc-gateway: what can't be read ends them without a
-/// word, and the stream goes on. What limits of our own refuse ends the call, since nothing is wrong with the JSON.
+/// Forwards the requests of a stream until the input or the call ends. As in grpc-gateway, invalid JSON silently ends the input while responses continue. Exceeding a memory limit fails the call, because valid requests would otherwise be lost silently.
 async fn pass_on(mut values: Values, kind: MessageDescriptor, out: mpsc::Sender<Result<Bytes, Status>>) {
     loop {
         let value = tokio::select! {
@@ -156,7 +155,7 @@ async fn pass_on(mut values: Values, kind: MessageDescriptor, out: mpsc::Sender<
     }
 }
 
-/// The call's head: what of the request's becomes metadata that etcd knows.
+/// Builds the gRPC request head, copying the HTTP headers that etcd recognizes as metadata.
 fn head_of(path: &'static str, headers: &HeaderMap) -> Result<Request<()>, Status> {
     let mut head = Request::new(());
     *head.method_mut() = Method::POST;

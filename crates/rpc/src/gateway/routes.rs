@@ -1,6 +1,6 @@
-//! The gateway's paths (reference/wire.md): every method but KV.RangeStream, some of them twice.
+//! The gateway's routing table. Every method except `KV.RangeStream` has a route, and some have two.
 
-/// Path below `/v3/`, service and method.
+/// Maps each HTTP path, relative to `/v3/`, to its gRPC method.
 const ROUTES: &[(&str, &str)] = &[
     ("kv/range", "/etcdserverpb.KV/Range"),
     ("kv/put", "/etcdserverpb.KV/Put"),
@@ -55,7 +55,7 @@ const ROUTES: &[(&str, &str)] = &[
     ("election/resign", "/v3electionpb.Election/Resign"),
 ];
 
-/// `/service/method` of a path such as `/v3/kv/range`.
+/// Returns the gRPC `/service/method` for an HTTP path such as `/v3/kv/range`.
 pub(crate) fn method_of(path: &str) -> Option<&'static str> {
     let below = path.strip_prefix("/v3/")?;
     ROUTES.iter().find(|(known, _)| *known == below).map(|(_, method)| *method)

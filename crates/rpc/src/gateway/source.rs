@@ -1,4 +1,4 @@
-//! Where a request's JSON comes from, and how it goes on as a gRPC body inside the process.
+//! Request bodies of the gateway: the source of the JSON, and the gRPC body passed to the in-process call.
 
 use bytes::Bytes;
 use http_body::{Body, Frame};
@@ -9,16 +9,16 @@ use std::task::{Context, Poll};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-/// Bytes of a refused request that are read for nothing; as many as Go's server reads.
+/// Maximum size in bytes of a rejected request's body that is read and discarded. Go's net/http uses the same limit.
 const SPENT_MAX: u64 = 256 << 10;
 
-/// Bytes of a request as they come.
+/// The source of a gateway request's body bytes.
 pub(crate) enum Source {
     /// The body of an HTTP request.
     Http(Incoming),
-    /// Texts of a websocket.
+    /// Messages received from a websocket.
     Texts(mpsc::Receiver<Bytes>),
-    /// Pieces that are there.
+    /// Chunks that are already in memory.
     Pieces(VecDeque<Bytes>),
 }
 
@@ -27,7 +27,7 @@ impl Source {
         Source::Pieces(pieces.into_iter().collect())
     }
 
-    /// The next bytes; `None` at the end, and where the client is gone.
+    /// Returns the next chunk, or `None` at the end of the body or if the client disconnected.
     pub async fn next(&mut self) -> Option<Bytes> {
         match self {
             Source::Http(body) => loop {
@@ -41,9 +41,9 @@ impl Source {
         }
     }
 
-    /// Reads what is left of a request of known, small length before it is refused. Over HTTP/2 a stream whose request was not
-    /// read ends with a reset behind the answer: a client that is still sending sees that first (curl: code 92) and loses
-    /// the answer. One whose requests have no known end may wait for the answer before it goes on.
+    /// Reads and discards the body of a rejected request, if its length is known and small.
+    ///
+    /// Over HTTP/2, an unread body causes a stream reset after the response. A client that is still sending sees the reset first and loses the response (curl exits with code 92). A body of unknown length is not drained, because the client may be waiting for the response.
     pub async fn spend(mut self) {
         let Source::Http(body) = &self else { return };
         if body.size_hint().upper().is_some_and(|length| length <= SPENT_MAX) {
@@ -52,12 +52,12 @@ impl Source {
     }
 }
 
-/// The requests of a gRPC call: off the network, or from a door of our own.
+/// The request body of a gRPC call, from the network or from the in-process gateway.
 pub(crate) enum Requests {
     Network(Incoming),
-    /// One message with its prefix.
+    /// A single length-prefixed message.
     One(Option<Bytes>),
-    /// Messages with their prefixes, and why there are no more.
+    /// A stream of length-prefixed messages, which may end with an error.
     Many(mpsc::Receiver<Result<Bytes, Status>>),
 }
 

@@ -5,7 +5,7 @@
 
 use prost_reflect::{Kind, MessageDescriptor};
 
-/// Returns `json`, a request of type `request`, with those values respelled, or `None` if it has none.
+/// Returns `json`, a request of type `request`, with its base64 and integer values in canonical form, or `None` if nothing changes.
 pub(super) fn normalize(request: &MessageDescriptor, json: &[u8]) -> Option<Vec<u8>> {
     // The type of each open object, and of the next value. `None` stands for an unknown field.
     let mut objects: Vec<Option<Kind>> = Vec::new();

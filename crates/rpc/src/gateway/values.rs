@@ -1,7 +1,6 @@
-//! JSON values out of a stream of bytes, one after the other, whatever stands between them: a stream's requests come as
-//! concatenated values, and of a unary body only the first counts (grpc-gateway's decoder works so).
+//! Splits a byte stream into consecutive JSON values. As in grpc-gateway, streaming requests are concatenated values, and a unary call uses only the first value of its body.
 //!
-//! Only where a value ends is found out here; whether it is one is for its parser to say.
+//! This module only finds where each value ends. The JSON parser validates it later.
 
 use super::source::Source;
 use crate::budget::{Claim, Owner};
@@ -9,7 +8,7 @@ use crate::footprint::json_footprint;
 use bytes::{Bytes, BytesMut};
 use tonic::Status;
 
-/// The values of a body.
+/// Reads consecutive JSON values from a request body.
 pub(crate) struct Values {
     source: Source,
     held: BytesMut,
@@ -17,7 +16,7 @@ pub(crate) struct Values {
     scanner: Scanner,
     /// Bytes of memory needed to convert the scanned part of the current value.
     footprint: usize,
-    /// Maximum of `footprint`.
+    /// Maximum memory in bytes that converting one value may need.
     limit: usize,
     ended: bool,
 }
@@ -40,10 +39,10 @@ impl Values {
         self.claim.owner()
     }
 
-    /// The next value, perhaps cut short by the end of the body; `None` at the end.
+    /// Returns the next JSON value, or `None` at the end of the body. The last value may be truncated.
     ///
     /// # Errors
-    /// The value is too large, or the [budget](crate::budget) has no room for it.
+    /// Fails if the value is too large or the [budget](crate::budget) is exhausted.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Status> {
         self.claim.renew();
         loop {
@@ -96,32 +95,32 @@ impl Values {
     }
 }
 
-/// Where in a value one is.
+/// Incremental scanner that finds the end of a JSON value.
 #[derive(Debug, Default)]
 pub(crate) struct Scanner {
-    /// Bytes looked at.
+    /// Number of bytes scanned so far.
     at: usize,
     within: Within,
-    /// Open brackets and braces.
+    /// Number of unclosed brackets and braces.
     depth: usize,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Within {
-    /// Before the value.
+    /// Before the first byte of the value.
     #[default]
     Nothing,
-    /// A number or a word at the top.
+    /// Inside a top-level number or literal such as `null`.
     Word,
-    /// Brackets, outside of texts.
+    /// Inside an object or array, but not in a string.
     Brackets,
     Text,
-    /// Behind a backslash.
+    /// After a backslash in a string.
     Escape,
 }
 
 impl Scanner {
-    /// Goes on where it stopped; `bytes` are those of before and more. Answers the end of the value once it is there.
+    /// Resumes scanning, and returns the end offset of the value once it is complete. `bytes` must start with the input of the previous call.
     pub fn scan(&mut self, bytes: &[u8]) -> Option<usize> {
         while let Some(byte) = bytes.get(self.at) {
             if self.within == Within::Word && !is_of_a_word(*byte) {
@@ -135,7 +134,7 @@ impl Scanner {
         None
     }
 
-    /// Whether the value ends with this byte.
+    /// Consumes `byte` and returns whether it ends the value.
     fn step(&mut self, byte: u8) -> bool {
         self.within = match (self.within, byte) {
             (Within::Escape, _) => Within::Text,
@@ -156,7 +155,7 @@ impl Scanner {
                 Within::Brackets
             }
             (Within::Nothing, byte) if byte.is_ascii_whitespace() => Within::Nothing,
-            // What can begin no value is one by itself, for the parser to refuse.
+            // Return a byte that cannot start a value on its own, so that the parser rejects it.
             (Within::Nothing, byte) if !is_of_a_word(byte) => return true,
             (Within::Nothing | Within::Word, _) => Within::Word,
             (Within::Brackets, _) => Within::Brackets,
@@ -189,7 +188,7 @@ mod tests {
         let expected =
             [r#"{"a":"}\"]{"}"#, "{}", r#"[1,{"b":[]}]"#, r#""x\\""#, "12", "null", r#"{"c":1}"#, r#"{"cut":"#];
         for piece in 1..=body.len() {
-            assert_eq!(all(body, piece, 10_000).await.unwrap(), expected, "pieces of {piece}");
+            assert_eq!(all(body, piece, 10_000).await.unwrap(), expected, "chunk size {piece}");
         }
         assert_eq!(all(b" \r\n\t ", 1, 1000).await.unwrap(), [""; 0]);
         assert_eq!(all(b"},{", 3, 10_000).await.unwrap(), ["}", ",", "{"]);

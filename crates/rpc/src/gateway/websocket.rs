@@ -1,5 +1,4 @@
-//! The gateway over a websocket, for browsers, whose requests can't stream (reference/http.md section 6): each text of the
-//! client is a piece of the body, each line of the answer a text. Errors arrive as lines, too; there is no status.
+//! Serves the gateway over a websocket, for browsers that cannot stream request bodies. Each client message is a part of the request body, and each response line is sent as a text message. Errors are also sent as messages, because there is no HTTP status.
 
 use super::{Asked, Source};
 use crate::answers::Body;
@@ -29,9 +28,9 @@ use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
-/// RFC 6455 section 1.3.
+/// The GUID used to compute `Sec-WebSocket-Accept` (RFC 6455, section 1.3).
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
-/// Texts of the client that are read ahead of the call.
+/// Number of websocket messages buffered in each direction.
 const AHEAD: usize = 4;
 
 /// Maximum size of a websocket message, as a multiple of the largest gRPC message. Escaped base64 needs 8. There has to
@@ -75,7 +74,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Buffered<S> {
     }
 }
 
-/// Whether a websocket is asked for.
+/// Returns whether the headers request an upgrade to a websocket.
 pub(crate) fn is_upgrade(headers: &HeaderMap) -> bool {
     has_word(headers, &CONNECTION, "upgrade") && has_word(headers, &UPGRADE, "websocket")
 }
@@ -85,10 +84,10 @@ fn has_word(headers: &HeaderMap, name: &http::HeaderName, word: &str) -> bool {
     texts.flat_map(|text| text.split(',')).any(|given| given.trim().eq_ignore_ascii_case(word))
 }
 
-/// Answers the handshake; the call begins on what the connection becomes.
+/// Returns the response to a websocket handshake, and spawns a task that serves the call on the upgraded connection.
 ///
 /// # Errors
-/// The handshake is none that RFC 6455 section 4.2.1 knows.
+/// Returns an HTTP status if the handshake violates RFC 6455, section 4.2.1.
 pub(crate) fn upgrade<M: Member>(
     port: Arc<Port<M>>,
     mut request: Request<Incoming>,
@@ -135,7 +134,7 @@ pub(crate) fn upgrade<M: Member>(
     Ok(response)
 }
 
-/// A browser can send no header with a websocket: the token comes as a subprotocol, or as a cookie.
+/// Builds an `Authorization` header from the token in the subprotocol or a cookie, because browsers cannot set headers on a websocket.
 fn credentials(headers: &HeaderMap) -> HeaderMap {
     let mut given = HeaderMap::new();
     let protocol = headers.get(SEC_WEBSOCKET_PROTOCOL).and_then(|value| value.to_str().ok());
@@ -152,7 +151,7 @@ fn credentials(headers: &HeaderMap) -> HeaderMap {
     given
 }
 
-/// Holds one call. Whichever side ends, the socket is dropped without a closing handshake, as Go's.
+/// Serves one call over `socket`. When either side finishes, the socket is dropped without a closing handshake, as in Go etcd.
 async fn talk<M: Member, S>(port: Arc<Port<M>>, asked: Asked, mut socket: WebSocketStream<Buffered<S>>)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -168,7 +167,7 @@ where
         let room = async {
             match &texts {
                 Some(texts) => texts.reserve().await.is_ok(),
-                // Nobody reads on, but that the client goes away has to be heard.
+                // The call no longer reads requests, but keep reading the socket to detect a disconnect.
                 None => true,
             }
         };
@@ -181,11 +180,11 @@ where
                 Said::Text(mut text) => {
                     text.push(b'\n');
                     let Ok(text) = claimed(&owner, text.into()) else { break };
-                    // There is room: it was waited for, and nobody else sends.
+                    // The channel cannot be full: this task waited for capacity and is the only sender.
                     if let Some(texts) = &texts { drop(texts.try_send(text)) }
                 }
                 Said::Nothing => {}
-                // The call wants no more.
+                // The call has stopped reading requests.
                 Said::Deaf => texts = None,
                 Said::Gone => break,
             },
@@ -202,7 +201,7 @@ enum Said {
     Gone,
 }
 
-/// The next the client says, once there is room for it.
+/// Waits for capacity in the request channel, then reads the next websocket message.
 async fn hear<S>(room: impl Future<Output = bool>, socket: &mut WebSocketStream<Buffered<S>>) -> Said
 where
     S: AsyncRead + AsyncWrite + Unpin,
@@ -236,7 +235,7 @@ where
     socket.send(Message::text(text)).await.map_err(drop)
 }
 
-/// Cuts the answer into lines.
+/// Splits the response body into lines and sends them to `lines`.
 async fn read_out(response: Response<Body>, lines: mpsc::Sender<Vec<u8>>) {
     let mut body = response.into_body();
     let mut held: Vec<u8> = Vec::new();

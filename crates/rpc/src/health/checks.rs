@@ -6,7 +6,7 @@ use crate::metrics;
 use api::pb::etcdserverpb::AlarmType;
 use std::fmt;
 
-/// One check.
+/// A named liveness or readiness check.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Check {
     pub name: &'static str,
@@ -15,7 +15,7 @@ pub(crate) struct Check {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Kind {
-    /// No member's data differs from the others'.
+    /// Fails if a CORRUPT alarm is active.
     Corruption,
     Read {
         serializable: bool,
@@ -25,9 +25,9 @@ enum Kind {
 
 const LOCAL: Check = Check { name: "serializable_read", kind: Kind::Read { serializable: true } };
 
-/// `/livez`: a member for which it fails is to be started again.
+/// The checks of `/livez`. A member that fails them should be restarted.
 pub(crate) const LIVE: &[Check] = &[LOCAL];
-/// `/readyz`: a member for which it fails is to get no requests. Room for data does not matter: it serves reads.
+/// The checks of `/readyz`. A member that fails them should not receive traffic. A NOSPACE alarm is not a failure, because the member still serves reads.
 pub(crate) const READY: &[Check] = &[
     Check { name: "data_corruption", kind: Kind::Corruption },
     LOCAL,
@@ -35,7 +35,7 @@ pub(crate) const READY: &[Check] = &[
     Check { name: "non_learner", kind: Kind::NonLearner },
 ];
 
-/// What came of a check.
+/// The name and result of a completed health check.
 pub(crate) struct Checked {
     name: &'static str,
     pub outcome: Result<(), String>,

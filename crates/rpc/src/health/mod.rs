@@ -1,4 +1,4 @@
-//! `/health`, `/livez` and `/readyz` (reference/http.md section 3): what people and kubelets ask a member.
+//! The `/health`, `/livez` and `/readyz` endpoints, used by operators and Kubernetes probes.
 
 mod checks;
 
@@ -15,7 +15,7 @@ use std::time::Duration;
 /// How long `/health` waits for its read (etcd `ServerConfig.ReqTimeout` with the default election timeout).
 const PATIENCE: Duration = Duration::from_secs(7);
 
-/// A question of the kind.
+/// A parsed request to one of the health endpoints.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Probe {
     Health { exclude: Vec<String>, serializable: bool },
@@ -23,7 +23,7 @@ pub(crate) enum Probe {
 }
 
 impl Probe {
-    /// What a path asks; `None` of other paths.
+    /// Parses a health request. Returns `None` if `path` is not a health endpoint.
     pub fn of(path: &str, query: &str) -> Option<Probe> {
         let given = pairs(query);
         let excluded = |name: &str| given.iter().any(|(key, value)| key == "exclude" && value == name);
@@ -88,7 +88,7 @@ async fn health<M: Member>(member: &M, exclude: &[String], serializable: bool) -
     }
 }
 
-/// Why the member is not well, if it isn't.
+/// Returns the reason why the member is unhealthy, or `None` if it is healthy.
 async fn unwell<M: Member>(member: &M, exclude: &[String], serializable: bool) -> Option<String> {
     let kinds = member.alarms().into_iter().map(|alarm| AlarmType::try_from(alarm.alarm));
     let name = |kind: Result<AlarmType, _>| kind.map_or("UNKNOWN", |kind| kind.as_str_name());
@@ -110,16 +110,16 @@ async fn unwell<M: Member>(member: &M, exclude: &[String], serializable: bool) -
     Some(format!("RANGE ERROR:{error}"))
 }
 
-/// Reads something as the member itself.
+/// Performs an internal read to check that the member can serve requests.
 async fn read<M: Member>(member: &M, serializable: bool) -> Result<(), String> {
     match member.probe(serializable).await.unwrap_or(Err(api::Error::Stopped)) {
         Ok(Answered::Range(_) | Answered::LargeRange(_)) => Ok(()),
-        Ok(other) => Err(format!("the member answered {other:?}")),
+        Ok(other) => Err(format!("unexpected response to the health check read: {other:?}")),
         Err(e) => Err(e.message().to_owned()),
     }
 }
 
-/// Keys and values of a query; what can't be read of it is left out, as Go does.
+/// Parses a query string into key-value pairs. As in Go, malformed pairs are skipped.
 pub(crate) fn pairs(query: &str) -> Vec<(String, String)> {
     let pair = |pair: &str| {
         let (key, value) = pair.split_once('=').unwrap_or((pair, ""));

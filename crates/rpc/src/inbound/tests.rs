@@ -7,8 +7,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request};
 use proptest::prelude::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
-/// The initial settings, and `:method: POST`, `:scheme: http`, `:path: /` from the static table.
+/// An empty SETTINGS frame, which a client sends first.
 const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0];
+/// `:method: POST`, `:scheme: http` and `:path: /`, as indexes into the HPACK static table.
 const POST: &[u8] = &[0x83, 0x86, 0x84];
 
 /// Returns the frames that h2's client sends for requests with these fields. It uses Huffman coding and the dynamic table.
@@ -129,7 +130,7 @@ fn rewriting_cannot_amplify_the_input_without_bound() {
     // `te: x` starts the rewriting. The second field, with a value of 4,000 bytes, enters the dynamic table.
     let first = headers(&[&b"\x00\x02te\x01x\x40\x01a\x7f\xa1\x1e"[..], &[b'v'; 4000]].concat());
     let filter = |more: Vec<u8>| Inbound::default().filter(&[first.clone(), more].concat(), &mut Vec::new(), |_, _| ());
-    // Each 0xbe refers to that field.
+    // Each 0xbe byte refers to the 4,000-byte entry of the dynamic table.
     assert!(filter(headers(&[0xbe; 10]).repeat(100)).is_ok());
     assert!(filter(headers(&[0xbe; 1000])).is_err());
     assert!(filter(headers(&[0xbe; 10]).repeat(1000)).is_err());

@@ -1,4 +1,4 @@
-//! Golden bytes in, messages or grpc-go's words out.
+//! Tests that golden input bytes produce the expected messages or grpc-go's errors.
 
 use super::*;
 use http_body::Frame;
@@ -8,7 +8,7 @@ use tonic::Code;
 
 const LIMIT: usize = 20;
 
-/// A body of these frames.
+/// A request body that yields the given frames.
 pub(crate) struct Pieces(pub VecDeque<Bytes>);
 
 impl Body for Pieces {
@@ -29,7 +29,7 @@ pub(crate) fn pieces(frames: &[&[u8]], gzip: bool) -> Messages<Pieces> {
     )
 }
 
-/// All messages, and how they ended.
+/// Returns all messages in `frames`, and the error that ended them, if any.
 fn read(frames: &[&[u8]], gzip: bool) -> (Vec<Bytes>, Option<Unread>) {
     let mut messages = pieces(frames, gzip);
     let mut all = Vec::new();
@@ -38,7 +38,7 @@ fn read(frames: &[&[u8]], gzip: bool) -> (Vec<Bytes>, Option<Unread>) {
             Poll::Ready(Ok(Some(message))) => all.push(message),
             Poll::Ready(Ok(None)) => return (all, None),
             Poll::Ready(Err(why)) => return (all, Some(why)),
-            Poll::Pending => unreachable!("everything has come"),
+            Poll::Pending => unreachable!("the test body is always ready"),
         }
     }
 }
@@ -46,7 +46,7 @@ fn read(frames: &[&[u8]], gzip: bool) -> (Vec<Bytes>, Option<Unread>) {
 fn refusal(frames: &[&[u8]], gzip: bool) -> (Code, String) {
     match read(frames, gzip) {
         (_, Some(Unread::Refused(why))) => (why.code(), why.message().to_owned()),
-        other => panic!("not refused: {other:?}"),
+        other => panic!("expected a rejection, got {other:?}"),
     }
 }
 
@@ -56,9 +56,9 @@ fn messages_are_found_however_the_bytes_are_cut() {
     for size in 1..=bytes.len() {
         let frames: Vec<&[u8]> = bytes.chunks(size).collect();
         let (all, end) = read(&frames, false);
-        assert_eq!(all, [&b"one"[..], b"", b"three"], "pieces of {size}");
+        assert_eq!(all, [&b"one"[..], b"", b"three"], "frame size {size}");
         assert!(end.is_none());
-        // Empty frames change nothing.
+        // Interleaved empty frames must not affect the result.
         let frames: Vec<&[u8]> = frames.into_iter().flat_map(|frame| [&[][..], frame]).collect();
         assert_eq!(read(&frames, false).0.len(), 3);
     }
@@ -71,7 +71,7 @@ fn a_message_of_one_frame_is_not_copied() {
     for at in [5, 13] {
         match messages.poll_message(&mut Context::from_waker(std::task::Waker::noop())) {
             Poll::Ready(Ok(Some(message))) => assert_eq!(message.as_ptr(), frame[at..].as_ptr()),
-            other => panic!("no message: {other:?}"),
+            other => panic!("expected a message, got {other:?}"),
         }
     }
 }
@@ -83,7 +83,7 @@ fn a_body_that_ends_within_a_message_is_cut() {
     }
     let (all, end) = read(&[b"\0\0\0\0\x03one\0\0\0\0"], false);
     assert_eq!(all, [&b"one"[..]]);
-    assert!(end.is_none(), "as in grpc-go, a part of a prefix is nothing");
+    assert!(end.is_none(), "an incomplete prefix must count as a clean end, as in grpc-go");
     assert!(matches!(read(&[], false), (_, None)));
 }
 
@@ -103,10 +103,10 @@ fn flags_are_0_or_1_and_1_needs_an_encoding() {
     let text = "grpc: received unexpected payload format 255";
     assert_eq!(refusal(&[b"\xff\0\0\0\x01x"], false), (Code::Internal, text.to_owned()));
     assert_eq!(refusal(&[b"\xff\0\0\0\x01x"], true), (Code::Internal, text.to_owned()));
-    assert_eq!(read(&[b"\0\0\0\0\x01x"], true).0, [&b"x"[..]], "with an encoding, messages may still be plain");
+    assert_eq!(read(&[b"\0\0\0\0\x01x"], true).0, [&b"x"[..]], "uncompressed messages are allowed on a gzip stream");
 }
 
-/// `[0; count]` as a compressed message, for a limit that the packed bytes keep.
+/// Returns a compressed, length-prefixed message of `count` zero bytes.
 fn packed(count: usize) -> Vec<u8> {
     let mut bytes = vec![1, 0, 0, 0, 0];
     crate::gzip::deflate(&vec![0; count], &mut bytes).unwrap();

@@ -1,6 +1,4 @@
-//! `grpc_server_*`, by go-grpc-middleware's names: every method has its counters from the start. A call costs four
-//! additions to its thread's own counters, and two for its bytes; its latency is measured only with
-//! `--metrics=extensive`.
+//! The `grpc_server_*` metrics of go-grpc-middleware. The counters of every method exist from startup. A call costs six additions to thread-local counters, two of them for byte counts. Latency is measured only with `--metrics=extensive`.
 
 use super::Families;
 use super::instrument::{Bounds, Counter, Histogram, OTHERS, SETS_MAX, counted, observed};
@@ -15,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-/// etcd's codes by number.
+/// The names that Go uses for gRPC status codes, indexed by code.
 const CODE_NAMES: [&str; CODES] = [
     "OK",
     "Canceled",
@@ -36,12 +34,12 @@ const CODE_NAMES: [&str; CODES] = [
     "Unauthenticated",
 ];
 
-/// Seconds.
+/// Upper bounds of the latency histogram buckets, in seconds.
 const LATENCIES: &[f64] = &[0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0];
 
-/// Calls of a version of client, unary and streams. A version that is known costs a comparison.
+/// Counts of unary and streaming calls per client API version. Looking up a known version only compares strings.
 static VERSIONS: [OnceLock<(Box<str>, [Counter; 2])>; SETS_MAX] = [const { OnceLock::new() }; SETS_MAX];
-/// … and of all versions beyond.
+/// Counts of unary and streaming calls for client versions that do not fit in `VERSIONS`.
 static OTHER_VERSIONS: [Counter; 2] = [Counter::new(), Counter::new()];
 
 /// Counts a call by its client's version (`client-api-version`).
@@ -59,19 +57,19 @@ fn gather_versions(families: &mut Families) {
         let kinds = counts.iter().zip(["unary", "stream"]).filter(|(count, _)| count.read() > 0);
         kinds.map(move |(count, kind)| counted(&[("type", kind), ("client_api_version", version)], count.read() as f64))
     });
-    let help = "Calls by clients' version.";
+    let help = "The total number of client requests per client version.";
     families.add("etcd_server_client_requests_total", help, MetricType::COUNTER, metrics.collect());
 }
 
 /// Whether latencies are measured.
 static EXTENSIVE: AtomicBool = AtomicBool::new(false);
 
-/// `--metrics=extensive`: calls that begin from now on are measured.
+/// Enables latency histograms for subsequent calls (`--metrics=extensive`).
 pub(crate) fn measure_latencies() {
     EXTENSIVE.store(true, Ordering::Relaxed);
 }
 
-/// What a method is called.
+/// The label values that identify a gRPC method.
 #[derive(Debug)]
 struct Name {
     service: &'static str,
@@ -80,7 +78,7 @@ struct Name {
 }
 
 impl Name {
-    /// Lock and Election register late in Go: they appear with their first call.
+    /// Returns whether the method's series appear only after its first call. In Go etcd, this applies to Lock and Election, which are registered late.
     fn is_late(&self) -> bool {
         self.service.starts_with("v3")
     }
@@ -92,7 +90,7 @@ impl Name {
 
 static LATENCY: [Histogram; METHODS] = [const { Histogram::new(Bounds::Listed(LATENCIES)) }; METHODS];
 
-/// A method's counters, by its number.
+/// A handle to the counters of a method, holding its index in the method table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Meter(u8);
 
@@ -101,7 +99,7 @@ impl Meter {
         usize::from(self.0)
     }
 
-    /// A message of so many bytes came.
+    /// Records a received message of size `bytes`.
     pub fn received(self, bytes: usize) {
         shards::here(|shard| {
             shard.methods[self.number()].received.add(1);
@@ -110,7 +108,7 @@ impl Meter {
     }
 }
 
-/// The methods of all services in the order of the table of `methods`.
+/// Defines the labels of all methods, in the order of the table in the `methods` module.
 macro_rules! meters {
     ($( in $service:literal: $( $method:literal $kind:literal, )* )*) => {
         static NAMES: [Name; METHODS] =
@@ -144,18 +142,17 @@ meters! {
     in "grpc.health.v1.Health": "Check" "unary", "List" "unary", "Watch" "server_stream",
 }
 
-/// A call that is counted: as started when it is made, as handled when it has ended, and as cancelled where it is dropped
-/// before.
+/// Records the metrics of one call. The call counts as started on creation, as handled when it ends, and as canceled if it is dropped before that.
 #[derive(Debug)]
 pub(crate) struct Counted {
     meter: Meter,
     pub begun: Instant,
     ended: bool,
-    /// Nobody, mostly.
+    /// Tracing state, which is `None` for most calls.
     followed: Option<Box<Followed>>,
 }
 
-/// Who is told of a call besides the counters.
+/// The distributed tracing span and the `/debug/requests` entry of a call.
 #[derive(Debug)]
 struct Followed {
     span: Option<Arc<dyn Span>>,
@@ -174,14 +171,14 @@ impl Followed {
 }
 
 impl Counted {
-    /// The method with this number in the table of methods.
+    /// Records the start of a call to the method at `index` in the method table. Returns `None` if the index is out of range.
     pub fn begin(number: usize) -> Option<Counted> {
         let meter = u8::try_from(number).ok().filter(|_| number < METHODS).map(Meter)?;
         shards::here(|shard| shard.methods[number].started.add(1));
         Some(Counted { meter, begun: Instant::now(), ended: false, followed: None })
     }
 
-    /// `/service/method`.
+    /// Returns the full method name, `/service/method`.
     pub fn method(&self) -> String {
         let name = &NAMES[self.meter.number()];
         format!("/{}/{}", name.service, name.method)
@@ -191,7 +188,7 @@ impl Counted {
         self.meter
     }
 
-    /// Tells others of it from now on: who collects spans, and `/debug/requests`.
+    /// Starts tracing the call, both as a distributed tracing span and for `/debug/requests`.
     pub fn follow(
         &mut self,
         spans: Option<&dyn Spans>,
@@ -214,7 +211,7 @@ impl Counted {
         self.followed.as_ref()?.remembered.as_ref()
     }
 
-    /// Something happened that `/debug/requests` shows.
+    /// Adds an event to the call's entry in `/debug/requests`, if it has one.
     pub fn note(&self, what: impl FnOnce() -> String) {
         if let Some(remembered) = self.remembered() {
             remembered.note(what);
@@ -229,12 +226,12 @@ impl Counted {
         });
     }
 
-    /// The answer is an error, and a message to etcd's counters.
+    /// Counts an error response as a sent message, as Go etcd does.
     pub fn refused(&self) {
         shards::here(|shard| shard.methods[self.meter.number()].sent.add(1));
     }
 
-    /// Ends with an error.
+    /// Records that the call ended with an error.
     pub fn fail(&mut self, why: &Status) {
         if let Some(remembered) = self.remembered() {
             remembered.fail(why);
@@ -259,40 +256,40 @@ impl Counted {
     }
 }
 
-/// A call that goes through a proxy, counted as one of its own.
+/// Records a forwarded call in the proxy's own gRPC server metrics.
 #[derive(Debug)]
 pub struct Passing(Counted);
 
 impl Passing {
-    /// `None`: `/service/method` is none of etcd's.
+    /// Records the start of a call. Returns `None` if `path` is not the `/service/method` of an etcd method.
     pub fn begin(path: &str) -> Option<Passing> {
         let (service, method) = path.strip_prefix('/')?.rsplit_once('/')?;
         let number = NAMES.iter().position(|name| name.service == service && name.method == method)?;
         Counted::begin(number).map(Passing)
     }
 
-    /// Where the client's messages are counted.
+    /// Returns a handle for counting the messages received from the client.
     pub fn inlet(&self) -> Inlet {
         Inlet(self.0.meter())
     }
 
-    /// Messages of so many bytes in all went to the client.
+    /// Records that `messages` messages with a total size of `bytes` were sent to the client.
     pub fn sent(&self, messages: u64, bytes: u64) {
         self.0.sent(messages, bytes);
     }
 
-    /// The call ended; one that is dropped without was canceled.
+    /// Records the final status of the call. A call that is dropped without one counts as canceled.
     pub fn end(&mut self, code: Code) {
         self.0.end(code);
     }
 }
 
-/// Counts what comes from the client of a call that goes through a proxy.
+/// Counts the request messages of a proxied call.
 #[derive(Clone, Copy, Debug)]
 pub struct Inlet(Meter);
 
 impl Inlet {
-    /// A message of so many bytes came.
+    /// Records a received message of size `bytes`.
     pub fn received(self, bytes: usize) {
         self.0.received(bytes);
     }
@@ -304,33 +301,33 @@ impl Drop for Counted {
     }
 }
 
-/// etcd's name of a code.
+/// Returns the name that Go uses for a gRPC status code.
 pub(crate) fn code_name(code: Code) -> &'static str {
     CODE_NAMES[code as usize]
 }
 
-/// The services of all methods.
+/// Returns the names of all gRPC services.
 pub(crate) fn services() -> impl Iterator<Item = &'static str> {
     let begins = |n: &usize| *n == 0 || NAMES[*n - 1].service != NAMES[*n].service;
     (0..METHODS).filter(begins).map(|n| NAMES[n].service)
 }
 
-/// Name, help, and the counter of a method.
+/// A per-method metric: its name, its help text, and an accessor for its counter.
 type Row = (&'static str, &'static str, fn(&OfMethod) -> &Own);
 
 pub(super) fn gather(families: &mut Families, extensive: bool) {
     gather_versions(families);
     let bytes = shards::sum(|shard| &shard.sent_bytes) as f64;
-    families.counter("etcd_network_client_grpc_sent_bytes_total", "Bytes of messages to clients.", bytes);
+    families.counter("etcd_network_client_grpc_sent_bytes_total", "The total number of bytes sent to grpc clients.", bytes);
     let bytes = shards::sum(|shard| &shard.received_bytes) as f64;
-    families.counter("etcd_network_client_grpc_received_bytes_total", "Bytes of messages from clients.", bytes);
+    families.counter("etcd_network_client_grpc_received_bytes_total", "The total number of bytes received from grpc clients.", bytes);
     let of = |number: usize, counter: fn(&OfMethod) -> &Own| shards::sum(|shard| counter(&shard.methods[number]));
     let called = |number: usize| of(number, |method| &method.started) > 0;
     let shown: Vec<_> = NAMES.iter().enumerate().filter(|(n, name)| !name.is_late() || called(*n)).collect();
     let simple: [Row; 3] = [
-        ("grpc_server_started_total", "Calls begun.", |method| &method.started),
-        ("grpc_server_msg_received_total", "Messages received.", |method| &method.received),
-        ("grpc_server_msg_sent_total", "Messages sent.", |method| &method.sent),
+        ("grpc_server_started_total", "Total number of RPCs started on the server.", |method| &method.started),
+        ("grpc_server_msg_received_total", "Total number of RPC stream messages received on the server.", |method| &method.received),
+        ("grpc_server_msg_sent_total", "Total number of gRPC stream messages sent by the server.", |method| &method.sent),
     ];
     for (name, help, counter) in simple {
         let metrics = shown.iter().map(|(n, method)| counted(&method.labels(), of(*n, counter) as f64));
@@ -346,21 +343,21 @@ pub(super) fn gather(families: &mut Families, extensive: bool) {
             }
         }
     }
-    families.add("grpc_server_handled_total", "Calls ended.", MetricType::COUNTER, handled);
+    families.add("grpc_server_handled_total", "Total number of RPCs completed on the server, regardless of success or failure.", MetricType::COUNTER, handled);
     if extensive {
         let latencies = shown.iter().map(|(n, method)| observed(&method.labels(), LATENCY[*n].proto()));
-        let help = "Seconds that calls took.";
+        let help = "Histogram of response latency (seconds) of gRPC that had been application-level handled by the server.";
         families.add("grpc_server_handling_seconds", help, MetricType::HISTOGRAM, latencies.collect());
     }
 }
 
-/// `service/method` by number, to be compared with the table of methods.
+/// Returns the full method names in index order, for comparison with the method table.
 #[cfg(test)]
 pub(crate) fn names() -> Vec<String> {
     NAMES.iter().map(|name| format!("/{}/{}", name.service, name.method)).collect()
 }
 
-/// The kind of the method with this number.
+/// Returns the `grpc_type` label of the method at `index`.
 #[cfg(test)]
 pub(crate) fn kind(number: usize) -> &'static str {
     NAMES[number].kind

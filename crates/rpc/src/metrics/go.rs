@@ -1,14 +1,13 @@
-//! The names of Go's runtime. Dashboards show them and etcd's own tests ask for them; a program that has no collector of
-//! garbage says what it can of its memory, and 0 of the rest.
+//! Go runtime metrics, which dashboards and etcd's tests expect. Memory metrics come from the allocator where it has an equivalent. The rest, such as garbage collection metrics, are 0.
 
 use super::Families;
 use profile::memory::Memory;
 use prometheus::proto::{Metric, MetricType, Quantile, Summary};
 
-/// Stands where Go's version stands.
+/// The value reported in place of the Go version.
 pub(crate) const VERSION: &str = concat!("oxetcd-", env!("CARGO_PKG_VERSION"));
 
-/// Figures that mean nothing here.
+/// Go runtime gauges that have no equivalent in oxetcd and are always 0.
 const NOTHING: [&str; 15] = [
     "go_gc_gogc_percent",
     "go_memstats_buck_hash_sys_bytes",
@@ -31,25 +30,25 @@ const QUANTILES: [f64; 5] = [0.0, 0.25, 0.5, 0.75, 1.0];
 
 pub(super) fn gather(families: &mut Families) {
     for name in NOTHING {
-        families.gauge(name, "Of Go's runtime: 0 here.", 0.0);
+        families.gauge(name, "Go runtime metric, exported for compatibility. Always 0 in oxetcd.", 0.0);
     }
     for name in COUNTED {
-        families.counter(name, "Of Go's runtime: 0 here.", 0.0);
+        families.counter(name, "Go runtime metric, exported for compatibility. Always 0 in oxetcd.", 0.0);
     }
     for (name, _, bytes) in memory() {
-        families.gauge(name, "Of the allocator.", bytes as f64);
+        families.gauge(name, "The memory allocator's equivalent of this Go runtime metric, in bytes.", bytes as f64);
     }
     let version = super::gauged(&[("version", VERSION)], 1.0);
-    families.add("go_info", "What runs this.", MetricType::GAUGE, vec![version]);
+    families.add("go_info", "Information about the Go environment. oxetcd reports its own version.", MetricType::GAUGE, vec![version]);
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
-    families.gauge("go_sched_gomaxprocs_threads", "Processors that may be used.", processors as f64);
+    families.gauge("go_sched_gomaxprocs_threads", "Number of CPUs available to the process.", processors as f64);
     let process = super::process::Process::read();
-    families.gauge("go_threads", "Threads.", process.threads);
-    families.gauge("go_memstats_sys_bytes", "Memory that is resident.", process.resident);
-    families.add("go_gc_duration_seconds", "Of Go's runtime: 0 here.", MetricType::SUMMARY, vec![pauses()]);
+    families.gauge("go_threads", "Number of OS threads created. oxetcd reports the current number.", process.threads);
+    families.gauge("go_memstats_sys_bytes", "Number of bytes obtained from system. oxetcd reports its resident memory size.", process.resident);
+    families.add("go_gc_duration_seconds", "Go runtime metric, exported for compatibility. Always 0 in oxetcd.", MetricType::SUMMARY, vec![pauses()]);
 }
 
-/// What the allocator says: the metric, the field of Go's `runtime.MemStats`, and bytes.
+/// Returns the allocator statistics as (metric name, field name in Go's `runtime.MemStats`, bytes).
 pub(super) fn memory() -> [(&'static str, &'static str, usize); 6] {
     let memory = Memory::now().unwrap_or_default();
     [

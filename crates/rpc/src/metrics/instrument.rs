@@ -1,19 +1,18 @@
-//! What is counted with: plain atomics that live as long as the process, so that counting costs an addition and
-//! nobody passes handles around. Exposition, by crate `prometheus`, reads them when somebody asks.
+//! Counters, gauges and histograms built from static atomics, so that an update is one addition and needs no handle. They are converted to the `prometheus` crate's types at scrape time.
 
 use parking_lot::Mutex;
 use prometheus::proto;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
-/// Buckets that a histogram has at most, the one without a bound included.
+/// Maximum number of buckets in a histogram, including the `+Inf` bucket.
 const BUCKETS_MAX: usize = 26;
-/// Label sets of a metric whose values come from outside; what is beyond counts together.
+/// Maximum number of label sets per metric, because clients can control label values. Further sets are merged into one series.
 pub(super) const SETS_MAX: usize = 64;
-/// The labels' values of what is beyond.
+/// The label value of the series that aggregates all label sets beyond the limit.
 pub(super) const OTHERS: &str = "others";
 
-/// Goes up.
+/// A metric that only increases.
 #[derive(Debug)]
 pub struct Counter(AtomicU64);
 
@@ -30,7 +29,7 @@ impl Counter {
         self.0.fetch_add(n, Ordering::Relaxed);
     }
 
-    /// For one that is counted elsewhere, by one thread.
+    /// Sets the value, for a counter that mirrors a total maintained by a single thread.
     pub fn set(&self, n: u64) {
         self.0.store(n, Ordering::Relaxed);
     }
@@ -46,7 +45,7 @@ impl Default for Counter {
     }
 }
 
-/// Goes up and down.
+/// A metric that can increase and decrease.
 #[derive(Debug)]
 pub struct Gauge(AtomicI64);
 
@@ -74,21 +73,21 @@ impl Default for Gauge {
     }
 }
 
-/// Observations by size.
+/// A metric that counts observations in buckets by value.
 #[derive(Debug)]
 pub struct Histogram {
     bounds: Bounds,
     counts: [Counter; BUCKETS_MAX],
-    /// Bits of a float.
+    /// The sum of all observations, as the bits of an `f64`.
     sum: AtomicU64,
 }
 
 /// The upper bounds of buckets.
 #[derive(Clone, Copy, Debug)]
 pub enum Bounds {
-    /// The first bound, the factor from one to the next, how many: Prometheus' `ExponentialBuckets`.
+    /// The first bound, the growth factor and the number of bounds, as in Prometheus' `ExponentialBuckets`.
     Exponential(f64, f64, usize),
-    /// One by one.
+    /// An explicit list of bounds.
     Listed(&'static [f64]),
 }
 
@@ -109,7 +108,7 @@ impl Histogram {
     }
 
     pub const fn exponential(first: f64, factor: f64, count: usize) -> Histogram {
-        assert!(count < BUCKETS_MAX, "a bucket more than the bounds");
+        assert!(count < BUCKETS_MAX, "too many histogram bounds: one bucket is reserved for +Inf");
         Histogram::new(Bounds::Exponential(first, factor, count))
     }
 
@@ -121,32 +120,32 @@ impl Histogram {
         self.observe(took.as_secs_f64());
     }
 
-    /// So many observations of about this value, whose sum is told apart.
+    /// Adds `count` observations to the bucket of `value` without updating the sum. Use `set_sum` for that.
     pub fn count_many(&self, value: f64, count: u64) {
         let bucket = self.bounds.iter().take_while(|bound| value > *bound).count();
         self.counts[bucket.min(BUCKETS_MAX - 1)].add(count);
     }
 
-    /// The sum of all observations, where it is kept elsewhere.
+    /// Sets the sum of all observations, for callers that track it themselves.
     pub fn set_sum(&self, sum: f64) {
         self.sum.store(sum.to_bits(), Ordering::Relaxed);
     }
 
-    /// So many observations of the same value.
+    /// Records `count` observations of `value`.
     pub fn observe_many(&self, value: f64, count: u64) {
         self.count_many(value, count);
         let added = value * count as f64;
         let add = |sum| Some((f64::from_bits(sum) + added).to_bits());
-        // Always something: it is tried again until it succeeds.
+        // This cannot fail, because the closure always returns `Some`.
         let _ = self.sum.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
     }
 
-    /// Observations so far.
+    /// Returns the number of observations.
     pub fn count(&self) -> u64 {
         self.counts.iter().map(Counter::read).sum()
     }
 
-    /// Of all observations.
+    /// Returns the sum of all observations.
     pub fn sum(&self) -> f64 {
         f64::from_bits(self.sum.load(Ordering::Relaxed))
     }
@@ -157,7 +156,7 @@ impl Histogram {
     }
 }
 
-/// A histogram from its parts; `counts` has one more than `bounds`, each observation is in one of them.
+/// Builds a Prometheus histogram. `counts` is not cumulative, and has one entry per bound followed by the `+Inf` bucket.
 pub fn histogram(bounds: Vec<f64>, counts: &[u64], sum: f64) -> proto::Histogram {
     let mut cumulative = 0;
     let buckets = bounds.into_iter().zip(counts).map(|(bound, count)| {
@@ -174,11 +173,11 @@ pub fn histogram(bounds: Vec<f64>, counts: &[u64], sum: f64) -> proto::Histogram
     histogram
 }
 
-/// One of each set of labels.
+/// A family of metrics, with one instrument per set of label values.
 #[derive(Debug)]
 pub struct Labelled<T> {
     names: &'static [&'static str],
-    /// Seldom touched: what is counted for every call has handles of its own.
+    /// The instruments by label values. The lock is rarely taken, because per-call metrics do not use this type.
     sets: Mutex<BTreeMap<Vec<String>, T>>,
 }
 
@@ -187,7 +186,7 @@ impl<T: Default> Labelled<T> {
         Labelled { names, sets: Mutex::new(BTreeMap::new()) }
     }
 
-    /// Does something to the one with these values.
+    /// Calls `change` on the instrument with the label `values`, creating it if necessary.
     pub fn with(&self, values: &[&str], change: impl FnOnce(&T)) {
         let mut sets = self.sets.lock();
         let mut key: Vec<String> = values.iter().map(|value| (*value).to_owned()).collect();
@@ -198,9 +197,9 @@ impl<T: Default> Labelled<T> {
     }
 }
 
-/// A metric at one moment.
+/// A metric whose current value can be collected for a scrape.
 pub trait Instrument {
-    /// As Prometheus knows it; one for each set of labels that there was so far.
+    /// Returns the Prometheus metric type, and one series for each label set seen so far.
     fn metrics(&self) -> (proto::MetricType, Vec<proto::Metric>);
 }
 

@@ -1,8 +1,6 @@
-//! `/metrics`: every metric of reference/metrics.md, by etcd's names, types, labels and buckets.
+//! The `/metrics` endpoint, with Go etcd's metric names, types, labels and buckets.
 //!
-//! Three kinds: what is counted as it happens ([`mod@table`], [`calls`]); what is looked up when somebody asks
-//! ([`Figures`], from the member); and what the operating system knows ([`process`]). The names of Go's runtime are there,
-//! since dashboards and etcd's own tests ask for them; what has no meaning here is 0.
+//! Metrics have three sources: instruments that are updated as events occur ([`mod@table`], [`calls`]), member state that is read at scrape time ([`MemberStats`]), and the operating system ([`process`]). Go runtime metrics are exported too, because dashboards and etcd's tests expect them. Those without an equivalent are 0.
 
 pub(crate) mod calls;
 mod figures;
@@ -35,25 +33,25 @@ use prometheus::proto::{Metric, MetricFamily, MetricType};
 use std::convert::Infallible;
 use std::io::Write as _;
 
-/// As of now, all calls are measured (`--metrics=extensive`).
+/// Enables latency histograms for all gRPC calls (`--metrics=extensive`).
 pub(crate) fn measure_latencies() {
     calls::measure_latencies();
 }
 
 const CONTENT: HeaderValue = HeaderValue::from_static("text/plain; version=0.0.4; charset=utf-8; escaping=underscores");
 
-/// Scrapes that are being answered, and those that were.
+/// Number of scrapes currently being served.
 static IN_FLIGHT: Gauge = Gauge::new();
 static SCRAPES: Counter = Counter::new();
 static SCRAPES_FAILED: Counter = Counter::new();
 
-/// Metrics of one scrape, in the making.
+/// The metric families collected for one scrape.
 #[derive(Default)]
 pub(crate) struct Families(Vec<MetricFamily>);
 
 impl Families {
     pub fn add(&mut self, name: &str, help: &str, kind: MetricType, mut metrics: Vec<Metric>) {
-        // One without metrics is not shown, as in Go.
+        // As in Go, a family without any series is omitted.
         if metrics.is_empty() {
             return;
         }
@@ -83,7 +81,7 @@ impl Families {
     }
 }
 
-/// Answers a scrape.
+/// Serves a member's `/metrics` request.
 pub(crate) fn scrape<M: Member>(member: &M, extensive: bool, headers: &HeaderMap) -> Response<Body> {
     answered(headers, |families| {
         calls::gather(families, extensive);
@@ -91,7 +89,7 @@ pub(crate) fn scrape<M: Member>(member: &M, extensive: bool, headers: &HeaderMap
     })
 }
 
-/// Answers a scrape of a proxy: what it counted, without a member's levels.
+/// Serves a proxy's `/metrics` request, which omits the gauges of member state.
 pub fn scrape_proxy(headers: &HeaderMap) -> Response<impl http_body::Body<Data = Bytes, Error = Infallible> + use<>> {
     answered(headers, |families| calls::gather(families, false))
 }
@@ -120,12 +118,12 @@ fn collect(gather: impl FnOnce(&mut Families)) -> Vec<MetricFamily> {
     go::gather(&mut families);
     families.gauge(
         "promhttp_metric_handler_requests_in_flight",
-        "Scrapes that are being answered.",
+        "Current number of scrapes being served.",
         IN_FLIGHT.read() as f64,
     );
     let scrapes = [("200", &SCRAPES), ("500", &SCRAPES_FAILED), ("503", &Counter::new())];
     let scrapes = scrapes.iter().map(|(code, count)| counted(&[("code", *code)], count.read() as f64));
-    let help = "Scrapes by HTTP status.";
+    let help = "Total number of scrapes by HTTP status code.";
     families.add("promhttp_metric_handler_requests_total", help, MetricType::COUNTER, scrapes.collect());
     families.0.sort_by(|a, b| a.name().cmp(b.name()));
     families.0

@@ -1,18 +1,18 @@
-//! What Linux knows of this process: `/proc/self`, and limits. What can't be read is left out.
+//! Process metrics from `/proc/self` and resource limits. Metrics that cannot be read are omitted or 0.
 
 use super::Families;
 use rustix::process::{Resource, getrlimit};
 
-/// Memory, threads and time.
+/// Memory, thread and CPU statistics from `/proc/self/stat`.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Process {
-    /// Bytes.
+    /// Virtual memory size in bytes.
     pub virtual_memory: f64,
     pub resident: f64,
     pub threads: f64,
-    /// Seconds of processors, of user and system together.
+    /// User plus system CPU time in seconds.
     cpu: f64,
-    /// Seconds from the machine's start to ours.
+    /// Start time of the process, in seconds since boot.
     start: f64,
 }
 
@@ -24,11 +24,11 @@ impl Process {
     }
 }
 
-/// Fields by proc(5), counted behind the name, which may hold anything.
+/// Parses `/proc/self/stat` (see proc(5)). Fields are counted from the end of the command name, which may contain any character.
 fn parse_stat(text: &str, tick: f64, page: f64) -> Option<Process> {
     let (_, fields) = text.rsplit_once(')')?;
     let fields: Vec<f64> = fields.split_whitespace().skip(1).map(|field| field.parse().unwrap_or(0.0)).collect();
-    // The first is field 4 of proc(5), the parent's id.
+    // `fields` starts at field 4 of proc(5), the parent PID.
     let field = |number: usize| fields.get(number - 4).copied();
     Some(Process {
         cpu: (field(14)? + field(15)?) / tick,
@@ -39,7 +39,7 @@ fn parse_stat(text: &str, tick: f64, page: f64) -> Option<Process> {
     })
 }
 
-/// Bytes received and sent, of the network namespace, as client_golang counts them.
+/// Returns the bytes received and sent in the network namespace, as Prometheus' client_golang counts them.
 fn parse_netstat(text: &str) -> Option<(f64, f64)> {
     let mut lines = text.lines().filter_map(|line| line.strip_prefix("IpExt:"));
     let (names, values) = (lines.next()?, lines.next()?);
@@ -54,34 +54,34 @@ fn started_at(text: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix("btime "))?.trim().parse().ok()
 }
 
-/// Whether any of the files could be read so.
+/// Fuzzing entry point that returns whether any of the `/proc` parsers accepts `text`.
 pub(crate) fn reads_proc(text: &str) -> bool {
     parse_stat(text, 100.0, 4096.0).is_some() || parse_netstat(text).is_some() || started_at(text).is_some()
 }
 
 pub(super) fn gather(families: &mut Families) {
     let process = Process::read();
-    families.counter("process_cpu_seconds_total", "Time of processors.", process.cpu);
-    families.gauge("process_virtual_memory_bytes", "Virtual memory.", process.virtual_memory);
-    families.gauge("process_resident_memory_bytes", "Resident memory.", process.resident);
+    families.counter("process_cpu_seconds_total", "Total user and system CPU time spent in seconds.", process.cpu);
+    families.gauge("process_virtual_memory_bytes", "Virtual memory size in bytes.", process.virtual_memory);
+    families.gauge("process_resident_memory_bytes", "Resident memory size in bytes.", process.resident);
     let limit = |resource| getrlimit(resource).current.unwrap_or(u64::MAX) as f64;
-    families.gauge("process_virtual_memory_max_bytes", "Virtual memory that there may be.", limit(Resource::As));
+    families.gauge("process_virtual_memory_max_bytes", "Maximum amount of virtual memory available in bytes.", limit(Resource::As));
     let files = limit(Resource::Nofile);
-    families.gauge("process_max_fds", "Descriptors that there may be.", files);
-    families.gauge("os_fd_limit", "Descriptors that there may be.", files);
+    families.gauge("process_max_fds", "Maximum number of open file descriptors.", files);
+    families.gauge("os_fd_limit", "The file descriptor limit.", files);
     if let Ok(open) = std::fs::read_dir("/proc/self/fd") {
-        // Less the one that looks.
+        // Exclude the descriptor used to read the directory.
         let open = open.count().saturating_sub(1) as f64;
-        families.gauge("process_open_fds", "Open descriptors.", open);
-        families.gauge("os_fd_used", "Open descriptors.", open);
+        families.gauge("process_open_fds", "Number of open file descriptors.", open);
+        families.gauge("os_fd_used", "The number of used file descriptors.", open);
     }
     if let Some(boot) = std::fs::read_to_string("/proc/stat").ok().and_then(|text| started_at(&text)) {
-        families.gauge("process_start_time_seconds", "When it started, since 1970.", boot + process.start);
+        families.gauge("process_start_time_seconds", "Start time of the process since unix epoch in seconds.", boot + process.start);
     }
     let octets = std::fs::read_to_string("/proc/self/net/netstat").ok().and_then(|text| parse_netstat(&text));
     if let Some((received, sent)) = octets {
-        families.counter("process_network_receive_bytes_total", "Bytes that came over the network.", received);
-        families.counter("process_network_transmit_bytes_total", "Bytes that went over the network.", sent);
+        families.counter("process_network_receive_bytes_total", "Number of bytes received by the process over the network.", received);
+        families.counter("process_network_transmit_bytes_total", "Number of bytes sent by the process over the network.", sent);
     }
 }
 

@@ -1,28 +1,27 @@
-//! Counters of calls, which every call touches: each thread has its own, which it alone raises, so that counting is an
-//! addition in its own cache and not a contest between processors. A scrape adds them up.
+//! Per-thread counters for gRPC calls. Each thread updates only its own shard, which avoids cache line contention between CPUs. A scrape sums all shards.
 //!
-//! A thread's counters outlive it. Threads that serve calls are few and live as long as the process.
+//! Shards are never freed. This is acceptable because the few threads that serve calls live as long as the process.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Methods of all services.
+/// Total number of methods in all gRPC services.
 pub(super) const METHODS: usize = 52;
-/// gRPC's codes.
+/// Number of gRPC status codes.
 pub(super) const CODES: usize = 17;
 
-/// Raised by one thread, read by others.
+/// A counter that one thread increments and any thread may read.
 #[derive(Debug, Default)]
 pub(super) struct Own(AtomicU64);
 
 impl Own {
     pub fn add(&self, n: u64) {
-        // Nobody else writes: no need to lock the bus.
+        // With a single writer, an atomic read-modify-write is unnecessary.
         self.0.store(self.0.load(Ordering::Relaxed).wrapping_add(n), Ordering::Relaxed);
     }
 }
 
-/// One method's.
+/// The counters of one gRPC method.
 #[derive(Debug, Default)]
 pub(super) struct OfMethod {
     pub started: Own,
@@ -31,7 +30,7 @@ pub(super) struct OfMethod {
     pub sent: Own,
 }
 
-/// One thread's.
+/// The counters of one thread.
 #[derive(Debug)]
 pub(super) struct Shard {
     pub methods: [OfMethod; METHODS],
@@ -53,12 +52,12 @@ fn register() -> &'static Shard {
     shard
 }
 
-/// This thread's.
+/// Calls `count` with the current thread's shard.
 pub(super) fn here<T>(count: impl FnOnce(&Shard) -> T) -> T {
     SHARD.with(|shard| count(shard))
 }
 
-/// What all threads counted.
+/// Returns the sum of a counter over all threads.
 pub(super) fn sum(counter: impl Fn(&Shard) -> &Own) -> u64 {
     SHARDS.lock().iter().map(|shard| counter(shard).0.load(Ordering::Relaxed)).fold(0, u64::wrapping_add)
 }

@@ -1,4 +1,4 @@
-//! Metrics that are counted as things happen, one a row: static, name, kind, buckets, help.
+//! Metrics that are updated as events occur. Each row gives the static, its type, its constructor, the metric name and the help text.
 
 use super::Families;
 use super::instrument::{Counter, Gauge, Histogram, Instrument, Labelled, observed};
@@ -9,112 +9,111 @@ macro_rules! table {
     ($( $name:ident: $kind:ty = $new:expr, $text:literal, $help:literal; )*) => {
         $( #[doc = concat!("`", $text, "`: ", $help)] pub static $name: $kind = $new; )*
 
-        /// Adds all of them.
+        /// Adds every metric of the table to `families`.
         pub(super) fn gather(families: &mut Families) {
             $( families.instrument($text, $help, &$name); )*
         }
     };
 }
 
-/// Durations of writes, syncs and answers: 1 ms and up, doubled.
+/// Returns a histogram for writes, fsyncs and requests, with buckets that double from 1 ms.
 const fn from_1ms() -> Histogram {
     Histogram::exponential(0.001, 2.0, 14)
 }
 
-/// Durations of what is done in memory: 0.1 ms and up.
+/// Returns a histogram for in-memory operations, with buckets that double from 0.1 ms.
 const fn from_100us() -> Histogram {
     Histogram::exponential(0.0001, 2.0, 20)
 }
 
-/// Durations of what moves a database: 0.1 s and up.
+/// Returns a histogram for operations that copy the whole database, with `count` buckets that double from 0.1 s.
 const fn from_100ms(count: usize) -> Histogram {
     Histogram::exponential(0.1, 2.0, count)
 }
 
 table! {
-    HEALTH_SUCCESS: Counter = Counter::new(), "etcd_server_health_success", "Times that /health was answered well.";
-    HEALTH_FAILURES: Counter = Counter::new(), "etcd_server_health_failures", "Times that /health was not.";
-    HEALTHCHECK: Labelled<Gauge> = Labelled::new(&["type", "name"]), "etcd_server_healthcheck", "Outcome of each check when it was last made.";
-    HEALTHCHECKS: Labelled<Counter> = Labelled::new(&["type", "name", "status"]), "etcd_server_healthchecks_total", "Checks made.";
+    HEALTH_SUCCESS: Counter = Counter::new(), "etcd_server_health_success", "The total number of successful health checks";
+    HEALTH_FAILURES: Counter = Counter::new(), "etcd_server_health_failures", "The total number of failed health checks";
+    HEALTHCHECK: Labelled<Gauge> = Labelled::new(&["type", "name"]), "etcd_server_healthcheck", "The result of each kind of healthcheck.";
+    HEALTHCHECKS: Labelled<Counter> = Labelled::new(&["type", "name", "status"]), "etcd_server_healthchecks_total", "The total number of each kind of healthcheck.";
 
-    SNAP_MARSHAL: Histogram = from_1ms(), "etcd_debugging_snap_save_marshalling_duration_seconds", "Encoding a .snap file, which is no work here: without observations.";
-    SNAP_SAVE: Histogram = from_1ms(), "etcd_debugging_snap_save_total_duration_seconds", "Saving a .snap file.";
-    SNAP_FSYNC: Histogram = from_1ms(), "etcd_snap_fsync_duration_seconds", "Syncs of .snap files.";
-    SNAP_DB_SAVE: Histogram = from_100ms(10), "etcd_snap_db_save_total_duration_seconds", "Saving a database that another member sent.";
-    SNAP_DB_FSYNC: Histogram = from_1ms(), "etcd_snap_db_fsync_duration_seconds", "Syncs of databases that other members sent.";
-    WAL_FSYNC: Histogram = from_1ms(), "etcd_disk_wal_fsync_duration_seconds", "Syncs of the log.";
-    WAL_WRITE: Histogram = from_1ms(), "etcd_disk_wal_write_duration_seconds", "Writes to the log.";
-    WAL_WRITE_BYTES: Gauge = Gauge::new(), "etcd_disk_wal_write_bytes_total", "Bytes written to the log.";
-    BACKEND_COMMIT: Histogram = from_1ms(), "etcd_disk_backend_commit_duration_seconds", "Checkpoints of the page store.";
-    COMMIT_REBALANCE: Histogram = from_1ms(), "etcd_debugging_disk_backend_commit_rebalance_duration_seconds", "Part of a commit; our page store balances while it spills: without observations.";
-    COMMIT_SPILL: Histogram = from_1ms(), "etcd_debugging_disk_backend_commit_spill_duration_seconds", "Part of a commit: all but syncs.";
-    COMMIT_WRITE: Histogram = from_1ms(), "etcd_debugging_disk_backend_commit_write_duration_seconds", "Part of a commit: syncs.";
-    DEFRAG: Histogram = from_100ms(13), "etcd_disk_backend_defrag_duration_seconds", "Defragmentations.";
-    DEFRAG_INFLIGHT: Gauge = Gauge::new(), "etcd_disk_defrag_inflight", "1 while the page store is defragmented.";
-    BACKEND_SNAPSHOT: Histogram = Histogram::exponential(0.01, 2.0, 17), "etcd_disk_backend_snapshot_duration_seconds", "Streaming the database.";
+    SNAP_MARSHAL: Histogram = from_1ms(), "etcd_debugging_snap_save_marshalling_duration_seconds", "The marshalling cost distributions of save called by snapshot. oxetcd records no observations.";
+    SNAP_SAVE: Histogram = from_1ms(), "etcd_debugging_snap_save_total_duration_seconds", "The total latency distributions of save called by snapshot.";
+    SNAP_FSYNC: Histogram = from_1ms(), "etcd_snap_fsync_duration_seconds", "The latency distributions of fsync called by snap.";
+    SNAP_DB_SAVE: Histogram = from_100ms(10), "etcd_snap_db_save_total_duration_seconds", "The total latency distributions of v3 snapshot save";
+    SNAP_DB_FSYNC: Histogram = from_1ms(), "etcd_snap_db_fsync_duration_seconds", "The latency distributions of fsyncing .snap.db file";
+    WAL_FSYNC: Histogram = from_1ms(), "etcd_disk_wal_fsync_duration_seconds", "The latency distributions of fsync called by WAL.";
+    WAL_WRITE: Histogram = from_1ms(), "etcd_disk_wal_write_duration_seconds", "The latency distributions of write called by WAL.";
+    WAL_WRITE_BYTES: Gauge = Gauge::new(), "etcd_disk_wal_write_bytes_total", "Total number of bytes written in WAL.";
+    BACKEND_COMMIT: Histogram = from_1ms(), "etcd_disk_backend_commit_duration_seconds", "The latency distributions of commit called by backend.";
+    COMMIT_REBALANCE: Histogram = from_1ms(), "etcd_debugging_disk_backend_commit_rebalance_duration_seconds", "The latency distributions of commit.rebalance called by bboltdb backend. oxetcd rebalances during the spill and records no observations.";
+    COMMIT_SPILL: Histogram = from_1ms(), "etcd_debugging_disk_backend_commit_spill_duration_seconds", "The latency distributions of commit.spill called by bboltdb backend. In oxetcd, this is the commit time excluding fsync.";
+    COMMIT_WRITE: Histogram = from_1ms(), "etcd_debugging_disk_backend_commit_write_duration_seconds", "The latency distributions of commit.write called by bboltdb backend. In oxetcd, this is the fsync time of a commit.";
+    DEFRAG: Histogram = from_100ms(13), "etcd_disk_backend_defrag_duration_seconds", "The latency distribution of backend defragmentation.";
+    DEFRAG_INFLIGHT: Gauge = Gauge::new(), "etcd_disk_defrag_inflight", "Whether or not defrag is active on the member. 1 means active, 0 means not.";
+    BACKEND_SNAPSHOT: Histogram = Histogram::exponential(0.01, 2.0, 17), "etcd_disk_backend_snapshot_duration_seconds", "The latency distribution of backend snapshots.";
 
-    STREAM_FAILURES: Labelled<Counter> = Labelled::new(&["Type", "API"]), "etcd_network_server_stream_failures_total", "Streams that failed, but not by their clients' wish.";
+    STREAM_FAILURES: Labelled<Counter> = Labelled::new(&["Type", "API"]), "etcd_network_server_stream_failures_total", "The total number of stream failures from the local server.";
 
-    WATCH_SEND: Histogram = from_1ms(), "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds", "Handing events to a stream.";
-    WATCH_SEND_PER_EVENT: Histogram = from_1ms(), "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds", "The same for each event.";
-    WATCH_CONTROL: Histogram = from_1ms(), "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds", "Handing answers to a stream.";
-    WATCH_PROGRESS: Histogram = from_1ms(), "etcd_debugging_server_watch_send_loop_progress_duration_seconds", "Handing a progress notification to a stream.";
-    WATCH_STREAMS: Gauge = Gauge::new(), "etcd_debugging_mvcc_watch_stream_total", "Watch streams.";
-    WATCHERS: Gauge = Gauge::new(), "etcd_debugging_mvcc_watcher_total", "Watchers.";
-    SLOW_WATCHERS: Gauge = Gauge::new(), "etcd_debugging_mvcc_slow_watcher_total", "Watchers that are behind.";
-    EVENTS: Counter = Counter::new(), "etcd_debugging_mvcc_events_total", "Events sent.";
-    PENDING_EVENTS: Gauge = Gauge::new(), "etcd_debugging_mvcc_pending_events_total", "Responses with events that wait for their streams.";
+    WATCH_SEND: Histogram = from_1ms(), "etcd_debugging_server_watch_send_loop_watch_stream_duration_seconds", "The total duration in seconds of running through the send loop watch stream response all events.";
+    WATCH_SEND_PER_EVENT: Histogram = from_1ms(), "etcd_debugging_server_watch_send_loop_watch_stream_duration_per_event_seconds", "The average duration in seconds of running through the send loop watch stream response, per event.";
+    WATCH_CONTROL: Histogram = from_1ms(), "etcd_debugging_server_watch_send_loop_control_stream_duration_seconds", "The total duration in seconds of running through the send loop control stream response.";
+    WATCH_PROGRESS: Histogram = from_1ms(), "etcd_debugging_server_watch_send_loop_progress_duration_seconds", "The total duration in seconds of running through the progress loop control stream response.";
+    WATCH_STREAMS: Gauge = Gauge::new(), "etcd_debugging_mvcc_watch_stream_total", "Total number of watch streams.";
+    WATCHERS: Gauge = Gauge::new(), "etcd_debugging_mvcc_watcher_total", "Total number of watchers.";
+    SLOW_WATCHERS: Gauge = Gauge::new(), "etcd_debugging_mvcc_slow_watcher_total", "Total number of unsynced slow watchers.";
+    EVENTS: Counter = Counter::new(), "etcd_debugging_mvcc_events_total", "Total number of events sent by this member.";
+    PENDING_EVENTS: Gauge = Gauge::new(), "etcd_debugging_mvcc_pending_events_total", "Total number of pending events to be sent. oxetcd counts queued responses that contain events.";
 
-    LEADER_CHANGES: Counter = Counter::new(), "etcd_server_leader_changes_seen_total", "Leaders that became known.";
-    PROMOTE_FAILURES: Labelled<Counter> = Labelled::new(&["Reason"]), "etcd_server_learner_promote_failures", "Learners that could not be promoted.";
-    PROMOTE_SUCCESSES: Counter = Counter::new(), "etcd_server_learner_promote_successes", "Learners that were promoted while this member led.";
-    HEARTBEAT_FAILURES: Counter = Counter::new(), "etcd_server_heartbeat_send_failures_total", "Heartbeats that left late.";
-    SNAPSHOT_APPLY: Gauge = Gauge::new(), "etcd_server_snapshot_apply_in_progress_total", "1 while a leader's database is installed.";
-    PROPOSALS_FAILED: Counter = Counter::new(), "etcd_server_proposals_failed_total", "Proposals that failed.";
-    SLOW_READ_INDEX: Counter = Counter::new(), "etcd_server_slow_read_indexes_total", "Rounds for linearizable reads that were asked again.";
-    FAILED_READ_INDEX: Counter = Counter::new(), "etcd_server_read_indexes_failed_total", "Linearizable reads that got no index.";
-    SLOW_APPLY: Counter = Counter::new(), "etcd_server_slow_apply_total", "Applies and reads that took long.";
-    REQUEST: ByKind<true> = ByKind::new(&[], "type"), "etcd_server_request_duration_seconds", "Answers to requests.";
-    APPLY: ByKind<false> = ByKind::new(&[("version", "v3")], "op"), "etcd_server_apply_duration_seconds", "Applying entries: each has its part of its batch.";
-    RANGE: ByKind<false> = ByKind::new(&[], ""), "etcd_server_range_duration_seconds", "Ranges.";
+    LEADER_CHANGES: Counter = Counter::new(), "etcd_server_leader_changes_seen_total", "The number of leader changes seen.";
+    PROMOTE_FAILURES: Labelled<Counter> = Labelled::new(&["Reason"]), "etcd_server_learner_promote_failures", "The total number of failed learner promotions (likely learner not ready) while this member is leader.";
+    PROMOTE_SUCCESSES: Counter = Counter::new(), "etcd_server_learner_promote_successes", "The total number of successful learner promotions while this member is leader.";
+    HEARTBEAT_FAILURES: Counter = Counter::new(), "etcd_server_heartbeat_send_failures_total", "The total number of leader heartbeat send failures (likely overloaded from slow disk).";
+    SNAPSHOT_APPLY: Gauge = Gauge::new(), "etcd_server_snapshot_apply_in_progress_total", "1 if the server is applying the incoming snapshot. 0 if none.";
+    PROPOSALS_FAILED: Counter = Counter::new(), "etcd_server_proposals_failed_total", "The total number of failed proposals seen.";
+    SLOW_READ_INDEX: Counter = Counter::new(), "etcd_server_slow_read_indexes_total", "The total number of pending read indexes not in sync with leader's or timed out read index requests. oxetcd counts retried read index requests.";
+    FAILED_READ_INDEX: Counter = Counter::new(), "etcd_server_read_indexes_failed_total", "The total number of failed read indexes seen.";
+    SLOW_APPLY: Counter = Counter::new(), "etcd_server_slow_apply_total", "The total number of slow apply requests (likely overloaded from slow disk).";
+    REQUEST: ByKind<true> = ByKind::new(&[], "type"), "etcd_server_request_duration_seconds", "Response latency distribution in seconds for each type.";
+    APPLY: ByKind<false> = ByKind::new(&[("version", "v3")], "op"), "etcd_server_apply_duration_seconds", "The latency distributions of v2 apply called by backend. oxetcd divides the duration of a batch among its entries.";
+    RANGE: ByKind<false> = ByKind::new(&[], ""), "etcd_server_range_duration_seconds", "The latency distributions of txn.Range";
 
-    LEASE_EXPIRED: Counter = Counter::new(), "etcd_debugging_server_lease_expired_total", "Leases that expired under this leader.";
-    LEASE_GRANTED: Counter = Counter::new(), "etcd_debugging_lease_granted_total", "Leases granted.";
-    LEASE_REVOKED: Counter = Counter::new(), "etcd_debugging_lease_revoked_total", "Leases revoked.";
-    LEASE_RENEWED: Counter = Counter::new(), "etcd_debugging_lease_renewed_total", "Leases renewed by this leader.";
-    LEASE_TTL: Histogram = Histogram::exponential(1.0, 2.0, 24), "etcd_debugging_lease_ttl_total", "Seconds that leases were granted for.";
+    LEASE_EXPIRED: Counter = Counter::new(), "etcd_debugging_server_lease_expired_total", "The total number of expired leases.";
+    LEASE_GRANTED: Counter = Counter::new(), "etcd_debugging_lease_granted_total", "The total number of granted leases.";
+    LEASE_REVOKED: Counter = Counter::new(), "etcd_debugging_lease_revoked_total", "The total number of revoked leases.";
+    LEASE_RENEWED: Counter = Counter::new(), "etcd_debugging_lease_renewed_total", "The number of renewed leases seen by the leader.";
+    LEASE_TTL: Histogram = Histogram::exponential(1.0, 2.0, 24), "etcd_debugging_lease_ttl_total", "Bucketed histogram of lease TTLs.";
 
-    RANGES: Counter = Counter::new(), "etcd_mvcc_range_total", "Ranges.";
-    PUTS: Counter = Counter::new(), "etcd_mvcc_put_total", "Puts.";
-    DELETES: Counter = Counter::new(), "etcd_mvcc_delete_total", "Deletions of ranges.";
-    TXNS: Counter = Counter::new(), "etcd_mvcc_txn_total", "Transactions of several operations.";
-    PUT_BYTES: Gauge = Gauge::new(), "etcd_debugging_mvcc_total_put_size_in_bytes", "Bytes of keys and values put.";
-    HASH: Histogram = Histogram::exponential(0.01, 2.0, 15), "etcd_mvcc_hash_duration_seconds", "Hashes of the database.";
-    HASH_KV: Histogram = Histogram::exponential(0.01, 2.0, 15), "etcd_mvcc_hash_rev_duration_seconds", "Hashes of the keys.";
-    OPEN_READS: Gauge = Gauge::new(), "etcd_mvcc_db_open_read_transactions", "Views of the page store that are read now.";
-    INDEX_COMPACTION_PAUSE: Histogram = Histogram::exponential(0.5, 2.0, 14), "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "Without observations: steps through the index count as pauses of the database's compaction.";
-    COMPACTION_PAUSE: Histogram = Histogram::exponential(1.0, 2.0, 13), "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", "Steps of a compaction through the index: the member does nothing else meanwhile.";
-    COMPACTION_TOTAL: Histogram = Histogram::exponential(100.0, 2.0, 14), "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", "Compactions.";
-    COMPACTION_LAST: Gauge = Gauge::new(), "etcd_debugging_mvcc_db_compaction_last", "When a compaction last ended, seconds since 1970.";
-    COMPACTION_KEYS: Counter = Counter::new(), "etcd_debugging_mvcc_db_compaction_keys_total", "Revisions that compactions removed.";
+    RANGES: Counter = Counter::new(), "etcd_mvcc_range_total", "Total number of ranges seen by this member.";
+    PUTS: Counter = Counter::new(), "etcd_mvcc_put_total", "Total number of puts seen by this member.";
+    DELETES: Counter = Counter::new(), "etcd_mvcc_delete_total", "Total number of deletes seen by this member.";
+    TXNS: Counter = Counter::new(), "etcd_mvcc_txn_total", "Total number of txns seen by this member.";
+    PUT_BYTES: Gauge = Gauge::new(), "etcd_debugging_mvcc_total_put_size_in_bytes", "The total size of put kv pairs seen by this member.";
+    HASH: Histogram = Histogram::exponential(0.01, 2.0, 15), "etcd_mvcc_hash_duration_seconds", "The latency distribution of storage hash operation.";
+    HASH_KV: Histogram = Histogram::exponential(0.01, 2.0, 15), "etcd_mvcc_hash_rev_duration_seconds", "The latency distribution of storage hash by revision operation.";
+    OPEN_READS: Gauge = Gauge::new(), "etcd_mvcc_db_open_read_transactions", "The number of currently open read transactions";
+    INDEX_COMPACTION_PAUSE: Histogram = Histogram::exponential(0.5, 2.0, 14), "etcd_debugging_mvcc_index_compaction_pause_duration_milliseconds", "Bucketed histogram of index compaction pause duration. oxetcd records these pauses as db compaction pauses instead.";
+    COMPACTION_PAUSE: Histogram = Histogram::exponential(1.0, 2.0, 13), "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds", "Bucketed histogram of db compaction pause duration. In oxetcd, a pause is one step of compacting the index.";
+    COMPACTION_TOTAL: Histogram = Histogram::exponential(100.0, 2.0, 14), "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", "Bucketed histogram of db compaction total duration.";
+    COMPACTION_LAST: Gauge = Gauge::new(), "etcd_debugging_mvcc_db_compaction_last", "The unix time of the last db compaction. Resets to 0 on start.";
+    COMPACTION_KEYS: Counter = Counter::new(), "etcd_debugging_mvcc_db_compaction_keys_total", "Total number of db keys compacted.";
 
-    // Of the second store that Go etcd carries along, and of the proxy: always so here.
-    STORE_EXPIRES: Counter = Counter::new(), "etcd_debugging_store_expires_total", "Of etcd 2: none.";
-    STORE_WATCH_REQUESTS: Counter = Counter::new(), "etcd_debugging_store_watch_requests_total", "Of etcd 2: none.";
-    STORE_WATCHERS: Gauge = Gauge::new(), "etcd_debugging_store_watchers", "Of etcd 2: none.";
-    PROXY_WATCHERS: Gauge = Gauge::new(), "etcd_grpc_proxy_watchers_coalescing_total", "Of the proxy.";
-    PROXY_EVENTS: Counter = Counter::new(), "etcd_grpc_proxy_events_coalescing_total", "Of the proxy.";
-    PROXY_KEYS: Gauge = Gauge::new(), "etcd_grpc_proxy_cache_keys_total", "Of the proxy.";
-    PROXY_HITS: Gauge = Gauge::new(), "etcd_grpc_proxy_cache_hits_total", "Of the proxy.";
-    PROXY_MISSES: Gauge = Gauge::new(), "etcd_grpc_proxy_cache_misses_total", "Of the proxy.";
+    // Metrics of Go etcd's v2 store and of the gRPC proxy. They are always 0 on a member.
+    STORE_EXPIRES: Counter = Counter::new(), "etcd_debugging_store_expires_total", "Total number of expired keys. Always 0, because oxetcd has no v2 store.";
+    STORE_WATCH_REQUESTS: Counter = Counter::new(), "etcd_debugging_store_watch_requests_total", "Total number of incoming watch requests (new or reestablished). Always 0, because oxetcd has no v2 store.";
+    STORE_WATCHERS: Gauge = Gauge::new(), "etcd_debugging_store_watchers", "Count of currently active watchers. Always 0, because oxetcd has no v2 store.";
+    PROXY_WATCHERS: Gauge = Gauge::new(), "etcd_grpc_proxy_watchers_coalescing_total", "Total number of current watchers coalescing";
+    PROXY_EVENTS: Counter = Counter::new(), "etcd_grpc_proxy_events_coalescing_total", "Total number of events coalescing";
+    PROXY_KEYS: Gauge = Gauge::new(), "etcd_grpc_proxy_cache_keys_total", "Total number of keys/ranges cached";
+    PROXY_HITS: Gauge = Gauge::new(), "etcd_grpc_proxy_cache_hits_total", "Total number of cache hits";
+    PROXY_MISSES: Gauge = Gauge::new(), "etcd_grpc_proxy_cache_misses_total", "Total number of cache misses";
 }
 
-/// A histogram for each kind of request and each outcome: nothing is looked up when one is observed. Bounds from 1 ms
-/// where `SLOW`, else from 0.1 ms. Those without an observation are not shown, as in Go.
+/// One preallocated histogram per request type and outcome, so that an observation needs no label lookup. Buckets start at 1 ms if `SLOW` is set, and at 0.1 ms otherwise. As in Go etcd, empty histograms are not exported.
 #[derive(Debug)]
 pub struct ByKind<const SLOW: bool> {
     fixed: &'static [(&'static str, &'static str)],
-    /// The label that names the kind, if one does.
+    /// Name of the label that holds the request type, or empty if there is no such label.
     label: &'static str,
     outcomes: [[Histogram; 2]; Kind::COUNT],
 }
@@ -132,12 +131,12 @@ impl<const SLOW: bool> ByKind<SLOW> {
         if SLOW { from_1ms() } else { from_100us() }
     }
 
-    /// The one of a kind and an outcome.
+    /// Returns the histogram for a request type and outcome.
     pub fn of(&self, kind: Kind, well: bool) -> &Histogram {
         &self.outcomes[kind as usize][usize::from(!well)]
     }
 
-    /// The same by number of kind and outcome.
+    /// Returns the histogram for a request type index and an outcome index (0 for success, 1 for failure).
     pub fn at(&self, kind: usize, outcome: usize) -> Option<&Histogram> {
         self.outcomes.get(kind)?.get(outcome)
     }

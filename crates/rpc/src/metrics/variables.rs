@@ -1,4 +1,4 @@
-//! `/debug/vars`, in the layout of Go's expvar: one variable a line, by name.
+//! Serves `/debug/vars` in the format of Go's expvar: one variable per line, sorted by name.
 
 use super::RaftFigures;
 use super::process::Process;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json; charset=utf-8");
 
-/// Answers a request for them.
+/// Builds the response to `GET /debug/vars`.
 pub(crate) fn variables(raft: &RaftFigures) -> Response<Body> {
     let descriptors = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let resident = Process::read().resident;
@@ -24,7 +24,7 @@ pub(crate) fn variables(raft: &RaftFigures) -> Response<Body> {
     answer(StatusCode::OK, JSON, format!("{{\n{}\n}}\n", lines.join(",\n")))
 }
 
-/// Go's `runtime.MemStats`, with what a program without that runtime can say.
+/// Returns Go's `runtime.MemStats` as JSON. Fields without an equivalent in oxetcd are zero.
 fn memory(resident: f64) -> Value {
     const NUMBERS: [&str; 20] = [
         "TotalAlloc",
@@ -55,7 +55,7 @@ fn memory(resident: f64) -> Value {
     all
 }
 
-/// As etcd's raft writes its `Status`.
+/// Formats the raft status like the JSON encoding of etcd's `raft.Status`.
 fn status(raft: &RaftFigures) -> String {
     let progress = raft.progress.iter().map(|one| {
         format!(r#""{:x}":{{"match":{},"next":{},"state":"{}"}}"#, one.id, one.match_index, one.next, one.state)

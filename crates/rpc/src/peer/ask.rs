@@ -1,7 +1,6 @@
-//! What a member asks of others' peer ports outside of raft: who is in the cluster, versions, and what it forwards to
-//! the leader (etcd `cluster_util.go`, `leasehttp`, `corrupt.go`).
+//! Client for the non-raft endpoints of other members: the member list, versions, and requests forwarded to the leader (Go etcd's `cluster_util.go`, `leasehttp` and `corrupt.go`).
 //!
-//! Each function asks one URL once, within a time; which URLs and how often is the caller's rule.
+//! Each function sends one request to one URL, with a timeout. The caller chooses the URLs and handles retries.
 
 use super::check::{CLUSTER_ID_MISMATCH, parse_hex};
 use super::endpoints::{self, COMPACTED, FUTURE_REV, LEARNER_NOT_READY, MEMBER_NOT_LEARNER};
@@ -21,19 +20,19 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Bytes of an answer about a lease, which may have many keys (etcd `maxLeaseHTTPResponseSize`).
+/// Maximum size in bytes of a lease response, which may list many keys (Go etcd's `maxLeaseHTTPResponseSize`).
 const LEASE_ANSWER_MAX: usize = 100 << 20;
-/// Connections kept for the next question (etcd `MaxIdleConnsPerHost` of its peers' transport).
+/// Maximum number of idle connections kept for reuse (`MaxIdleConnsPerHost` of Go etcd's peer transport).
 const IDLE_MAX: usize = 1024;
-/// Bytes of a list of members.
+/// Maximum size in bytes of a member list response.
 const MEMBERS_MAX: usize = 16 << 20;
 
-/// Why there is no answer.
+/// The error of a request to another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unanswered {
-    /// Nobody there, too late, or not an answer. Another URL may do.
+    /// The peer was unreachable, timed out or sent an invalid response. Another URL may succeed.
     Failed(String),
-    /// The member's refusal, by etcd's table.
+    /// The peer rejected the request with this etcd error.
     Refused(api::Error),
 }
 
@@ -53,8 +52,9 @@ impl From<String> for Unanswered {
     }
 }
 
-/// How others are asked. Clones share connections: one a question would leave a port behind each time, and a follower with a
-/// few hundred leases to renew a second would run out of them.
+/// An HTTP client for requests to other members.
+///
+/// Clones share a connection pool. With one connection per request, a follower that forwards a few hundred lease renewals per second would run out of ephemeral ports.
 #[derive(Clone)]
 pub struct Asker {
     dialer: Dialer,
@@ -62,7 +62,7 @@ pub struct Asker {
     idle: Arc<Mutex<Vec<Line>>>,
 }
 
-/// A `/version` answer. Absent keys are empty.
+/// The versions in a `/version` response. Missing fields are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Versions {
     pub server: String,
@@ -87,12 +87,12 @@ impl Answer {
 }
 
 impl Asker {
-    /// `dial_timeout` is for a connection, `timeout` for the whole exchange.
+    /// Creates a client. `dial_timeout` limits connecting, and `timeout` limits each request as a whole.
     pub fn new(connector: Arc<dyn Connector>, dial_timeout: Duration, timeout: Duration) -> Asker {
         Asker { dialer: Dialer { connector, timeout: dial_timeout }, timeout, idle: Arc::default() }
     }
 
-    /// The same, with another limit for the whole exchange.
+    /// Returns a client that shares this one's connections but has a different request timeout.
     pub fn with_timeout(&self, timeout: Duration) -> Asker {
         Asker { timeout, ..self.clone() }
     }
@@ -110,7 +110,7 @@ impl Asker {
 }
 
 impl Asker {
-    /// The line to there that was used last, or a new one.
+    /// Takes the most recently used idle connection to `url` from the pool, or creates a new one.
     fn line(&self, url: &Url) -> Line {
         let mut idle = self.idle.lock();
         let found = idle.iter().rposition(|line| line.is_open_to(url));
@@ -139,48 +139,48 @@ fn with(mut request: Request<Sending>, name: HeaderName, value: &str) -> Result<
     Ok(request)
 }
 
-/// `GET /members`: the cluster's id and its members. A list without members is no answer.
+/// Fetches the cluster ID and the member list with `GET /members`.
 ///
 /// # Errors
-/// See [`Unanswered`].
+/// Fails if the request fails, or if the response is invalid or lists no members.
 pub async fn members(asker: &Asker, url: &Url) -> Result<(u64, Vec<MemberInfo>), Unanswered> {
     let answer = asker.ask(url, request(Method::GET, "/members", Sending::nothing())?, MEMBERS_MAX).await?;
-    let members = endpoints::parse_members(&answer.body).ok_or_else(|| answer.unknown("no list of members"))?;
+    let members = endpoints::parse_members(&answer.body).ok_or_else(|| answer.unknown("invalid member list in response"))?;
     let cluster = answer.headers.get(super::check::CLUSTER_ID).and_then(|v| parse_hex(v.to_str().ok()?));
     match (cluster, members.is_empty()) {
         (Some(cluster), false) => Ok((cluster, members)),
-        (None, _) => Err(answer.unknown("no cluster ID")),
+        (None, _) => Err(answer.unknown("missing or invalid cluster ID in response")),
         (_, true) => Err("failed to get raft cluster member(s) from the given URLs".to_owned().into()),
     }
 }
 
-/// `GET /version`.
+/// Fetches a member's versions with `GET /version`.
 ///
 /// # Errors
-/// See [`Unanswered`].
+/// Fails if the request fails or the response is invalid.
 pub async fn versions(asker: &Asker, url: &Url) -> Result<Versions, Unanswered> {
     let answer = asker.ask(url, request(Method::GET, "/version", Sending::nothing())?, ANSWER_MAX).await?;
     let json: serde_json::Value = serde_json::from_slice(&answer.body).map_err(|e| format!("{url}/version: {e}"))?;
     let text = |key: &str| json[key].as_str().unwrap_or_default().to_owned();
     match json.is_object() {
         true => Ok(Versions { server: text("etcdserver"), cluster: text("etcdcluster"), storage: text("storage") }),
-        false => Err(answer.unknown("no versions")),
+        false => Err(answer.unknown("invalid version response")),
     }
 }
 
-/// `GET /downgrade/enabled`.
+/// Checks whether a downgrade is enabled with `GET /downgrade/enabled`.
 ///
 /// # Errors
-/// See [`Unanswered`].
+/// Fails if the request fails or the response is invalid.
 pub async fn downgrade_enabled(asker: &Asker, url: &Url) -> Result<bool, Unanswered> {
     let answer = asker.ask(url, request(Method::GET, "/downgrade/enabled", Sending::nothing())?, ANSWER_MAX).await?;
-    go::parse_bool(&answer.text()).map_err(|_| answer.unknown("neither true nor false"))
+    go::parse_bool(&answer.text()).map_err(|_| answer.unknown("invalid downgrade status in response, expected true or false"))
 }
 
-/// `POST /members/promote/<id>`: answers all members. `token` is the client's.
+/// Promotes a learner with `POST /members/promote/<id>` and returns the member list. `token` is the client's auth token.
 ///
 /// # Errors
-/// Refused: not a member, not a learner, not in sync, timed out. Failed: anything else, see [`Unanswered`].
+/// Returns `Rejected` if the member is unknown, not a learner or not in sync, or if the promotion timed out. Returns `Failed` for any other error.
 pub async fn promote(asker: &Asker, url: &Url, id: u64, token: Option<&str>) -> Result<Vec<MemberInfo>, Unanswered> {
     use api::Error as E;
     let path = format!("{}{id}", endpoints::PROMOTE);
@@ -192,22 +192,22 @@ pub async fn promote(asker: &Asker, url: &Url, id: u64, token: Option<&str>) -> 
     let text = answer.text();
     let refused = match answer.status {
         StatusCode::REQUEST_TIMEOUT => E::Timeout,
-        // One holds the other's words: this order.
+        // Check the longer message first, because the two messages overlap.
         StatusCode::PRECONDITION_FAILED if text.contains(LEARNER_NOT_READY) => E::LearnerNotReady,
         StatusCode::PRECONDITION_FAILED if text.contains(MEMBER_NOT_LEARNER) => E::MemberNotLearner,
         StatusCode::NOT_FOUND => E::MemberNotFound,
         StatusCode::OK => {
-            return endpoints::parse_members(&answer.body).ok_or_else(|| answer.unknown("no list of members"));
+            return endpoints::parse_members(&answer.body).ok_or_else(|| answer.unknown("invalid member list in response"));
         }
         _ => return Err(answer.unknown("member promote: unknown error")),
     };
     Err(Unanswered::Refused(refused))
 }
 
-/// `GET /members/hashkv` for a revision, zero being the present one.
+/// Fetches a member's KV hash at `revision` with `GET /members/hashkv`. Revision 0 means the current revision.
 ///
 /// # Errors
-/// Refused: compacted, of the future, of another cluster. Failed: anything else, see [`Unanswered`].
+/// Returns `Rejected` for a compacted or future revision or a cluster ID mismatch, and `Failed` for any other error.
 pub async fn hash_kv(asker: &Asker, url: &Url, cluster: u64, revision: i64) -> Result<HashKv, Unanswered> {
     use api::Error as E;
     let body = endpoints::hash_kv_request(revision);
@@ -220,16 +220,16 @@ pub async fn hash_kv(asker: &Asker, url: &Url, cluster: u64, revision: i64) -> R
         StatusCode::BAD_REQUEST if text.contains(COMPACTED) => E::Compacted,
         StatusCode::BAD_REQUEST if text.contains(FUTURE_REV) => E::FutureRev,
         StatusCode::PRECONDITION_FAILED if text.contains(CLUSTER_ID_MISMATCH) => E::ClusterIDMismatch,
-        StatusCode::OK => return endpoints::parse_hash_kv(&answer.body).ok_or_else(|| answer.unknown("no hash")),
+        StatusCode::OK => return endpoints::parse_hash_kv(&answer.body).ok_or_else(|| answer.unknown("invalid hash response")),
         _ => return Err(answer.unknown("unknown error")),
     };
     Err(Unanswered::Refused(refused))
 }
 
-/// `POST /leases`: renews at the leader; answers the TTL in seconds.
+/// Renews a lease on the leader with `POST /leases` and returns its TTL in seconds.
 ///
 /// # Errors
-/// Refused: no such lease, or the leader has not applied enough. Failed: anything else, see [`Unanswered`].
+/// Returns `Rejected` if the lease does not exist. Returns `Failed` for any other error, including a leader that is behind on applying entries.
 pub async fn renew_lease(asker: &Asker, url: &Url, id: i64) -> Result<i64, Unanswered> {
     let body = pb::LeaseKeepAliveRequest { id }.encode_to_vec();
     let answer = lease(asker, url, "/leases", body).await?;
@@ -240,7 +240,7 @@ pub async fn renew_lease(asker: &Asker, url: &Url, id: i64) -> Result<i64, Unans
     }
 }
 
-/// `POST /leases/internal`: looks up at the leader.
+/// Fetches a lease's TTL, and optionally its keys, from the leader with `POST /leases/internal`.
 ///
 /// # Errors
 /// As [`renew_lease`].
@@ -263,7 +263,7 @@ async fn lease(asker: &Asker, url: &Url, path: &str, body: Vec<u8>) -> Result<By
     match answer.status {
         StatusCode::OK => Ok(answer.body),
         StatusCode::NOT_FOUND => Err(Unanswered::Refused(api::Error::LeaseNotFound)),
-        // A leader that is late with what is committed may have it a moment later: etcd asks again.
+        // The leader may catch up on applying entries shortly, so this is retryable, as in Go etcd.
         StatusCode::REQUEST_TIMEOUT => Err(Unanswered::Failed(api::Error::TimeoutWaitAppliedIndex.to_string())),
         _ => Err(answer.unknown("lease: unknown error")),
     }

@@ -1,6 +1,6 @@
-//! What a request of a peer must bring: versions that go together, the same cluster (rafthttp `http.go`, `util.go`).
+//! Checks that a peer request has a compatible version and the local cluster ID (rafthttp's `http.go` and `util.go`).
 //!
-//! The checks run in etcd's order, and their texts are etcd's: a Go caller compares them.
+//! The order of the checks and the error messages match Go etcd, because Go members compare the messages.
 
 use api::version::{MIN_CLUSTER, SERVER, Version};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -12,24 +12,24 @@ pub(crate) const CLUSTER_ID: HeaderName = HeaderName::from_static("x-etcd-cluste
 pub(crate) const PEER_URLS: HeaderName = HeaderName::from_static("x-peerurls");
 pub(crate) const RAFT_TO: HeaderName = HeaderName::from_static("x-raft-to");
 
-/// What is said to a message that is for another member.
+/// The error message for a raft message that is addressed to another member.
 pub(crate) const MISMATCH_MEMBER: &str = "cannot process message to mismatch member";
 pub(crate) const INCOMPATIBLE_VERSION: &str = "incompatible version";
 pub(crate) const CLUSTER_ID_MISMATCH: &str = "cluster ID mismatch";
 
-/// What an absent version header stands for: etcd 2.0 sent none.
+/// The version assumed when a version header is missing, because etcd 2.0 sent none.
 const UNSAID: Version = Version { major: 2, minor: 0, patch: 0 };
 
-/// Why a request goes no further.
+/// The reason why a peer request fails the compatibility checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// 412 with this text.
+    /// Respond with status 412 and this message.
     Precondition(&'static str),
-    /// A version that is none: etcd's handler panics, which closes the connection.
+    /// A version header is malformed. Go etcd's handler panics on this, which closes the connection.
     NoVersion,
 }
 
-/// Checks 1 and 2 of reference/peer-protocol.md section 2. `cluster` is ours, in hex.
+/// Checks the version headers and then the cluster ID of a peer request. `cluster` is the local cluster ID in hex.
 pub(crate) fn compatible(headers: &HeaderMap, cluster: &HeaderValue) -> Result<(), Refusal> {
     let server = version(headers, &SERVER_VERSION).ok_or(Refusal::NoVersion)?;
     let min_cluster = version(headers, &MIN_CLUSTER_VERSION).ok_or(Refusal::NoVersion)?;
@@ -42,8 +42,7 @@ pub(crate) fn compatible(headers: &HeaderMap, cluster: &HeaderValue) -> Result<(
     }
 }
 
-/// Whether a responder that says it has this version serves our streams (etcd `checkStreamSupport`): an older one must
-/// be known. `None`: it says nonsense.
+/// Returns whether the peer version in the response `headers` supports streams (Go etcd's `checkStreamSupport`). Unknown older versions do not. Returns `None` if the version is malformed.
 pub(crate) fn serves_streams(headers: &HeaderMap) -> Option<bool> {
     const FIRST: (u64, u64) = (2, 1);
     let theirs = minor(version(headers, &SERVER_VERSION)?);
@@ -64,15 +63,15 @@ fn minor(version: Version) -> (u64, u64) {
 }
 
 fn own(text: &str) -> Version {
-    Version::parse(text).expect("our own versions are versions")
+    Version::parse(text).expect("built-in version constants are valid")
 }
 
-/// A member or cluster id as URLs and headers have it.
+/// Formats a member or cluster ID in hex, as used in URLs and headers.
 pub(crate) fn hex(id: u64) -> String {
     format!("{id:x}")
 }
 
-/// Go's `strconv.ParseUint(text, 16, 64)`: digits only, no sign.
+/// Parses a hex ID like Go's `strconv.ParseUint(text, 16, 64)`, which accepts no sign.
 pub(crate) fn parse_hex(text: &str) -> Option<u64> {
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_hexdigit());
     digits.then(|| u64::from_str_radix(text, 16).ok()).flatten()
@@ -105,7 +104,7 @@ mod tests {
             (None, Some("3.0.0"), Some("ab"), old),
             (Some(""), Some("3.0.0"), Some("ab"), old),
             (Some("3.7.5"), Some("3.8.0"), Some("ab"), old),
-            // A minimum of 2.0 asks nothing of us.
+            // A missing minimum version defaults to 2.0, which is always satisfied.
             (Some("3.7.5"), None, Some("ab"), Ok(())),
             (Some("2.3.8"), None, Some("cd"), old),
             (Some("3.7.5"), Some("3.0.0"), Some("AB"), other),

@@ -1,49 +1,49 @@
-//! The bytes of the peer streams. No IO: encoders append to a buffer, decoders are fed with chunks as they arrive.
+//! The wire format of peer streams. This module does no I/O: encoders append to a buffer, and decoders accept chunks as they arrive.
 //!
 //! ```text
 //! message stream   u64 length · Message                                  (link heartbeat: a MsgHeartbeat from 0 to 0)
 //! msgapp stream    0x00                                                  link heartbeat
-//! (msgappv2)       0x01 · u64 n · n × (u64 length · Entry) · u64 commit  MsgApp that goes on where the last one ended
-//!                  0x02 · u64 length · Message                           any MsgApp; sets where the next one goes on
-//! snapshot body    u64 length · Message · database image to the end
+//! (msgappv2)       0x01 · u64 n · n × (u64 length · Entry) · u64 commit  MsgApp that continues the previous one
+//!                  0x02 · u64 length · Message                           any MsgApp; sets the base term and index
+//! snapshot body    u64 length · Message · database snapshot until EOF
 //! ```
-//! All integers are big-endian. Both ends of a msgapp stream keep (term, index), at first (0, 0): what etcd calls
-//! msgappv2 (rafthttp `msgappv2_codec.go`, `msg_codec.go`).
+//! All integers are big-endian. Both ends of a msgapp stream track a base (term, index), initially (0, 0). See rafthttp's `msgappv2_codec.go` and `msg_codec.go`.
 //!
-//! Invariants:
-//! * Memory follows what has arrived, never what a length claims. Every length and count has a limit.
-//! * A decoded message owns its bytes: it does not hold the connection's receive buffer.
-//! * Hostile bytes are an error, after which the stream is to be closed; never a panic. (Go's reader dies of them.)
-//! * A 0x01 frame is neither written nor read before a 0x02 frame has set the term.
+//! # Invariants
+//!
+//! * Memory use grows with the bytes received, never with a declared length. Every length and count has a limit.
+//! * A decoded message owns its bytes and does not keep the connection's receive buffer alive.
+//! * Malformed input returns an error, after which the stream must be closed. Unlike in Go etcd, it never causes a panic.
+//! * A 0x01 frame is neither written nor accepted before a 0x02 frame has set the term.
 
 use api::raft::{Entry, Malformed, Message, MessageType};
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
 use std::fmt;
 
-/// Bytes of one message on a stream or in a POST, and of the entries of one 0x01 frame (etcd `readBytesLimit`).
+/// Maximum size in bytes of a message on a stream or in a POST, and of all entries in one 0x01 frame (Go etcd's `readBytesLimit`).
 pub const MESSAGE_MAX: u64 = 512 << 20;
-/// Bytes of the message before a database image (etcd 3.6.14 and 3.7.1 `snapshotLimitByte`).
+/// Maximum size in bytes of the raft message that precedes a database snapshot (`snapshotLimitByte` in Go etcd 3.6.14 and 3.7.1).
 pub const SNAPSHOT_MESSAGE_MAX: u64 = 64 << 20;
-/// Entries of one 0x01 frame. etcd sends at most 1 MiB of encoded entries at a time, each of four bytes or more.
+/// Maximum number of entries in one 0x01 frame. Go etcd sends at most 1 MiB of entries at a time, and each takes at least four bytes.
 pub const ENTRIES_MAX: u64 = 1 << 20;
-/// Bytes by which the buffer of an incomplete piece grows at least.
+/// Minimum number of bytes by which the buffer for a partially received field grows.
 const GROWTH: usize = 16 << 10;
 
 const LINK_HEARTBEAT: u8 = 0;
 const ENTRIES: u8 = 1;
 const MESSAGE: u8 = 2;
 
-/// What came over a stream.
+/// A decoded frame of a peer stream.
 #[derive(Debug, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "taken apart where it comes; heartbeats are rare")]
+#[expect(clippy::large_enum_variant, reason = "frames are destructured immediately, and heartbeats are rare")]
 pub enum Frame {
-    /// Says that the connection lives; not for raft.
+    /// A connection keepalive, which is not passed to raft.
     LinkHeartbeat,
     Message(Message),
 }
 
-/// Bytes that no correct peer sends. The stream can't go on.
+/// A protocol violation by the peer. The stream must be closed.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Broken {
     TooLong {
@@ -52,7 +52,7 @@ pub enum Broken {
     },
     TooManyEntries(u64),
     UnknownType(u8),
-    /// A 0x01 frame before any 0x02 frame.
+    /// A 0x01 frame arrived before any 0x02 frame had set the base term and index.
     Unbased,
     Malformed(Malformed),
 }
@@ -60,11 +60,11 @@ pub enum Broken {
 impl fmt::Display for Broken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // etcd's text, which its logs and answers show.
+            // This matches the text in Go etcd's logs and responses.
             Broken::TooLong { .. } => f.write_str("rafthttp: error limit exceeded"),
-            Broken::TooManyEntries(n) => write!(f, "{n} entries in one msgappv2 frame"),
+            Broken::TooManyEntries(n) => write!(f, "too many entries in one msgappv2 frame: {n}"),
             Broken::UnknownType(t) => write!(f, "failed to parse type {t} in msgappv2 stream"),
-            Broken::Unbased => f.write_str("msgappv2 entries before any message"),
+            Broken::Unbased => f.write_str("msgappv2 stream sent entries before its first full message"),
             Broken::Malformed(why) => write!(f, "{why}"),
         }
     }
@@ -77,13 +77,13 @@ impl From<Malformed> for Broken {
     }
 }
 
-// ---- what arrives ----------------------------------------------------------------------------------------------
+// Decoding
 
-/// Chunks in, pieces of known length out.
+/// Reassembles fields of known length from arbitrary input chunks.
 #[derive(Debug, Default)]
 struct Input {
     chunk: Bytes,
-    /// The beginning of a piece whose rest is still to come.
+    /// The bytes received so far of an incomplete field.
     partial: Vec<u8>,
 }
 
@@ -99,7 +99,7 @@ impl Input {
         self.chunk = both.freeze();
     }
 
-    /// The next `len` bytes, copied, or nothing yet. `len` must stay the same until they come.
+    /// Returns a copy of the next `len` bytes, or `None` if more input is needed. Retries must pass the same `len`.
     fn piece(&mut self, len: usize) -> Option<Bytes> {
         if self.partial.is_empty() && self.chunk.len() >= len {
             return Some(Bytes::copy_from_slice(&self.chunk.split_to(len)));
@@ -111,7 +111,7 @@ impl Input {
         (self.partial.len() == len).then(|| std::mem::take(&mut self.partial).into())
     }
 
-    /// Doubles like `Vec`, but never beyond the piece, whose bytes may be kept for long.
+    /// Grows the buffer by doubling, but never beyond the field's length, because the result may be retained for a long time.
     fn make_room(&mut self, more: usize, missing: usize) {
         if self.partial.capacity() - self.partial.len() < more {
             let growth = self.partial.capacity().max(GROWTH).max(more).min(missing);
@@ -125,10 +125,10 @@ impl Input {
 
     fn number(&mut self) -> Option<u64> {
         let piece = self.piece(8)?;
-        Some(u64::from_be_bytes(piece[..].try_into().expect("a piece has the length asked for")))
+        Some(u64::from_be_bytes(piece[..].try_into().expect("exactly 8 bytes were read")))
     }
 
-    /// A length, if it is within `max`.
+    /// Reads a length field, and fails if it exceeds `max`.
     fn length(&mut self, max: u64) -> Result<Option<usize>, Broken> {
         let Some(len) = self.number() else { return Ok(None) };
         match usize::try_from(len) {
@@ -138,7 +138,7 @@ impl Input {
     }
 }
 
-/// Reads `u64 length · Message`, over and over (the message stream) or once (the snapshot body's head).
+/// Decodes length-prefixed raft messages from a message stream or from the start of a snapshot body.
 #[derive(Debug)]
 pub struct MessageDecoder {
     input: Input,
@@ -147,26 +147,26 @@ pub struct MessageDecoder {
 }
 
 impl MessageDecoder {
-    /// A reader of the message stream.
+    /// Creates a decoder for a message stream.
     pub fn stream() -> MessageDecoder {
         MessageDecoder { input: Input::default(), len: None, max: MESSAGE_MAX }
     }
 
-    /// A reader of the message before a database image.
+    /// Creates a decoder for the raft message that precedes a database snapshot.
     pub fn snapshot() -> MessageDecoder {
         MessageDecoder { max: SNAPSHOT_MESSAGE_MAX, ..MessageDecoder::stream() }
     }
 
-    /// Takes a chunk. Ask [`next`](Self::next) until it has nothing more.
+    /// Adds a chunk of input. Afterwards, call [`next`](Self::next) until it returns `None`.
     pub fn push(&mut self, chunk: Bytes) {
         self.input.push(chunk);
     }
 
-    /// The next whole message.
+    /// Returns the next complete frame, or `None` if more input is needed.
     ///
     /// # Errors
-    /// The bytes are no such stream; close it.
-    #[expect(clippy::should_implement_trait, reason = "nothing yet is not the end")]
+    /// Fails if the input is malformed or exceeds a limit. The caller must then close the stream.
+    #[expect(clippy::should_implement_trait, reason = "`None` means that more input is needed, not that the stream ended")]
     pub fn next(&mut self) -> Result<Option<Frame>, Broken> {
         let len = match self.len {
             Some(len) => len,
@@ -180,12 +180,12 @@ impl MessageDecoder {
         Ok(Some(frame(Message::decode(bytes)?)))
     }
 
-    /// Whether a message has begun.
+    /// Returns whether a message has been partially received.
     pub fn is_within(&self) -> bool {
         self.len.is_some() || !self.input.partial.is_empty()
     }
 
-    /// What came after the last message: the beginning of the image.
+    /// Returns the input after the last decoded message, which in a snapshot body is the start of the database.
     pub fn into_rest(self) -> Bytes {
         self.input.chunk
     }
@@ -199,7 +199,7 @@ fn frame(message: Message) -> Frame {
     }
 }
 
-/// Which piece of a msgappv2 frame comes next.
+/// The field of a msgappv2 frame that the decoder expects next.
 #[derive(Clone, Copy, Debug)]
 enum Next {
     Type,
@@ -211,7 +211,7 @@ enum Next {
     Message(usize),
 }
 
-/// Reads the msgapp stream of one connection.
+/// Decodes the msgappv2 stream of one connection.
 #[derive(Debug)]
 pub struct AppDecoder {
     input: Input,
@@ -220,14 +220,16 @@ pub struct AppDecoder {
     term: u64,
     index: u64,
     next: Next,
-    /// Of the present 0x01 frame: entries to come, entries here, bytes so far.
+    /// Number of entries of the current 0x01 frame that are still to be read.
     left: u64,
+    /// The entries of the current 0x01 frame that were read so far.
     entries: Vec<Entry>,
+    /// Total encoded size of `entries` in bytes.
     bytes: u64,
 }
 
 impl AppDecoder {
-    /// Messages are from `remote` to `local`: 0x01 frames don't say.
+    /// Creates a decoder for messages from `remote` to `local`. The IDs are needed because 0x01 frames omit them.
     pub fn new(local: u64, remote: u64) -> AppDecoder {
         AppDecoder {
             input: Input::default(),
@@ -242,16 +244,16 @@ impl AppDecoder {
         }
     }
 
-    /// Takes a chunk. Ask [`next`](Self::next) until it has nothing more.
+    /// Adds a chunk of input. Afterwards, call [`next`](Self::next) until it returns `None`.
     pub fn push(&mut self, chunk: Bytes) {
         self.input.push(chunk);
     }
 
-    /// The next whole frame.
+    /// Returns the next complete frame, or `None` if more input is needed.
     ///
     /// # Errors
-    /// The bytes are no such stream; close it.
-    #[expect(clippy::should_implement_trait, reason = "nothing yet is not the end")]
+    /// Fails if the input is malformed or exceeds a limit. The caller must then close the stream.
+    #[expect(clippy::should_implement_trait, reason = "`None` means that more input is needed, not that the stream ended")]
     pub fn next(&mut self) -> Result<Option<Frame>, Broken> {
         loop {
             match self.step()? {
@@ -284,7 +286,7 @@ impl AppDecoder {
     fn begin(&self, frame_type: u8) -> Result<Step, Broken> {
         match frame_type {
             LINK_HEARTBEAT => Ok(Step::Done(Frame::LinkHeartbeat)),
-            // A message of term 0 would count as a local one.
+            // Raft would treat a message with term 0 as a local message.
             ENTRIES if self.term == 0 => Err(Broken::Unbased),
             ENTRIES => Ok(Step::Further(Next::Count)),
             MESSAGE => Ok(Step::Further(Next::MessageLength)),
@@ -311,7 +313,7 @@ impl AppDecoder {
         Ok(Step::Further(self.after_entry()))
     }
 
-    /// What the frame leaves out follows from where the last message ended.
+    /// Builds the MsgApp of a 0x01 frame. The term and index, which the frame omits, continue from the previous message.
     fn app(&mut self, commit: u64) -> Message {
         let entries = std::mem::take(&mut self.entries);
         let index = self.index;
@@ -336,28 +338,28 @@ impl AppDecoder {
     }
 }
 
-#[expect(clippy::large_enum_variant, reason = "taken apart where it comes")]
+#[expect(clippy::large_enum_variant, reason = "values are destructured immediately")]
 enum Step {
-    /// More bytes are wanted.
+    /// The decoder needs more input.
     Short,
     Further(Next),
     Done(Frame),
 }
 
-/// Where a 0x01 frame after `message` goes on: term, index.
+/// Returns the term and index from which a 0x01 frame after `message` continues.
 fn base(message: &Message) -> (u64, u64) {
     (message.term, message.entries.last().map_or(message.index, |e| e.index))
 }
 
-// ---- what leaves -----------------------------------------------------------------------------------------------
+// Encoding
 
-/// Appends `u64 length · Message`.
+/// Appends `message` to `buffer`, preceded by its length as a `u64`.
 pub fn put_message(buffer: &mut BytesMut, message: &Message) {
     let message = message.to_pb();
     let len = message.encoded_len();
     buffer.reserve(8 + len);
     buffer.put_u64(len as u64);
-    message.encode(buffer).expect("a BytesMut grows");
+    message.encode(buffer).expect("encoding into a BytesMut cannot run out of space");
 }
 
 /// Appends the message stream's link heartbeat, as Go 3.7 writes it.
@@ -365,7 +367,7 @@ pub fn put_message_heartbeat(buffer: &mut BytesMut) {
     put_message(buffer, &Message { kind: MessageType::MsgHeartbeat, ..Message::default() });
 }
 
-/// Writes the msgapp stream of one connection.
+/// Encodes the msgappv2 stream of one connection.
 #[derive(Debug, Default)]
 pub struct AppEncoder {
     term: u64,
@@ -389,7 +391,7 @@ impl AppEncoder {
         buffer.put_u8(LINK_HEARTBEAT);
     }
 
-    /// etcd's rule, and that a reader who only counts the entries arrives at the same index.
+    /// Returns whether `m` continues the previous message and can be sent as a 0x01 frame. In addition to Go etcd's rule, the last index must match the entry count, because the decoder derives it from that count.
     fn goes_on(&self, m: &Message) -> bool {
         let count = m.entries.len() as u64;
         self.term != 0
@@ -409,7 +411,7 @@ impl AppEncoder {
             let len = entry.encoded_len();
             buffer.reserve(8 + len);
             buffer.put_u64(len as u64);
-            entry.encode(buffer).expect("a BytesMut grows");
+            entry.encode(buffer).expect("encoding into a BytesMut cannot run out of space");
         }
         buffer.put_u64(message.commit);
         self.index += message.entries.len() as u64;

@@ -1,5 +1,4 @@
-//! The small endpoints of the peer port: members, promotion, hashes, leases, downgrade, version (etcd `etcdhttp/peer.go`,
-//! `leasehttp/http.go`, `corrupt.go`), and the JSON that both sides speak.
+//! Handlers and JSON formats of the non-raft peer endpoints: members, promotion, hashes, leases, downgrade and version (Go etcd's `etcdhttp/peer.go`, `leasehttp/http.go` and `corrupt.go`).
 
 use super::check::{CLUSTER_ID, CLUSTER_ID_MISMATCH};
 use super::local::{HashKv, LeaseInfo, LeaseRefusal, MemberInfo};
@@ -17,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::oneshot::error::RecvError;
 use tokio::time::timeout;
 
-/// What etcd's bodies say; callers look for these words.
+/// This and the following error messages are Go etcd's. Peers match on them in response bodies.
 pub(crate) const COMPACTED: &str = "mvcc: required revision has been compacted";
 pub(crate) const FUTURE_REV: &str = "mvcc: required revision is a future revision";
 pub(crate) const MEMBER_NOT_LEARNER: &str = "membership: can only promote a learner member";
@@ -26,15 +25,15 @@ const ID_NOT_FOUND: &str = "membership: ID not found";
 const NOT_CAUGHT_UP: &str = "waiting for node to catch up its applied index has timed out";
 const LEASE_NOT_FOUND: &str = "lease not found";
 const NOT_PRIMARY: &str = "not a primary lessor";
-/// etcd's v2 error for what it does not name.
+/// Go etcd's v2-style response body for an unclassified error.
 const INTERNAL: &str = r#"{"message":"Internal Server Error"}"#;
 
-/// Path before a member's decimal id.
+/// Path prefix of the promotion endpoint, which is followed by the decimal member ID.
 pub(crate) const PROMOTE: &str = "/members/promote/";
 
-/// Bytes of a lease request (etcd `maxLeaseHTTPRequestSize`), and of a hash request, which is shorter still.
+/// Maximum size in bytes of a lease request (Go etcd's `maxLeaseHTTPRequestSize`). Also applied to hash requests.
 const REQUEST_MAX: usize = 64 << 10;
-/// How long a lease request waits until what is committed is applied (etcd `applyTimeout`).
+/// How long a lease request waits for committed entries to be applied (Go etcd's `applyTimeout`).
 const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -179,13 +178,13 @@ fn lease_answer(outcome: Result<Vec<u8>, LeaseRefusal>) -> Answer {
         Err(LeaseRefusal::NotFound) => error(StatusCode::NOT_FOUND, LEASE_NOT_FOUND),
         Err(LeaseRefusal::NotCaughtUp) => error(StatusCode::REQUEST_TIMEOUT, NOT_CAUGHT_UP),
         Err(LeaseRefusal::NotPrimary) => error(StatusCode::BAD_REQUEST, NOT_PRIMARY),
-        // A lessor that was demoted while it looked.
+        // The lessor lost leadership during the lookup.
         Err(LeaseRefusal::Demoted) => error(StatusCode::INTERNAL_SERVER_ERROR, NOT_PRIMARY),
         Err(LeaseRefusal::Other(why)) => error(StatusCode::BAD_REQUEST, &why),
     }
 }
 
-/// Go's `strconv.ParseUint(text, 10, 64)`.
+/// Parses a decimal number like Go's `strconv.ParseUint(text, 10, 64)`.
 fn parse_decimal(text: &str) -> Option<u64> {
     let digits = !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
     digits.then(|| text.parse().ok()).flatten()
@@ -217,7 +216,7 @@ pub(crate) fn members_json(members: &[MemberInfo]) -> String {
     format!("[{}]\n", members.join(","))
 }
 
-/// `None`: no list of members.
+/// Parses a JSON member list. Returns `None` if it is invalid.
 pub(crate) fn parse_members(body: &[u8]) -> Option<Vec<MemberInfo>> {
     match serde_json::from_slice(body).ok()? {
         Value::Null => Some(Vec::new()),
@@ -244,7 +243,7 @@ fn parse_strings(json: Option<&Value>) -> Option<Vec<String>> {
     }
 }
 
-/// Go leaves zeros out.
+/// Encodes a HashKV request as JSON. As in Go, a zero revision is omitted.
 pub(crate) fn hash_kv_request(revision: i64) -> String {
     if revision == 0 { "{}".to_owned() } else { format!(r#"{{"revision":{revision}}}"#) }
 }

@@ -1,5 +1,4 @@
-//! Who has a place at the peer port and does nothing with it. Where places are short the one who has been silent for longest has to
-//! go: a stranger who only connects, or asks for a version now and then, keeps no member out.
+//! Tracks the idle connections of the peer port. At the connection limit, the longest idle connection is closed, so that clients that merely connect or occasionally poll `/version` cannot lock out members.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -7,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::Notify;
 
-/// All connections of a listener that are not busy, the longest silent first.
+/// The idle connections of a listener, ordered from the longest idle.
 #[derive(Clone, Default)]
 pub(crate) struct Guests(Arc<Mutex<Silent>>);
 
@@ -17,19 +16,19 @@ struct Silent {
     all: BTreeMap<u64, Arc<Notify>>,
 }
 
-/// One connection.
+/// Tracks whether one connection is idle.
 pub(crate) struct Guest {
     all: Guests,
-    /// Its place among the silent ones.
+    /// The connection's key in the idle queue.
     number: AtomicU64,
     sent_away: Arc<Notify>,
 }
 
-/// It has made a request, and is not silent until that is answered.
+/// A guard that keeps a connection out of the idle queue while a request is being served.
 pub(crate) struct Busy(Arc<Guest>);
 
 impl Guests {
-    /// A new connection; it has to end when it is told to.
+    /// Registers a new, idle connection. The caller must close it when the returned `Notify` fires.
     pub fn welcome(&self) -> (Arc<Guest>, Arc<Notify>) {
         let sent_away = Arc::<Notify>::default();
         let guest = Guest { all: self.clone(), number: AtomicU64::new(0), sent_away: sent_away.clone() };
@@ -92,10 +91,10 @@ mod tests {
         };
         let busy = a.0.work();
         guests.send_one_away();
-        assert!(is_sent_away(&b.1).await && !is_sent_away(&a.1).await, "a waits for an answer");
+        assert!(is_sent_away(&b.1).await && !is_sent_away(&a.1).await, "a busy connection must not be evicted");
         drop(busy);
         guests.send_one_away();
-        assert!(is_sent_away(&c.1).await, "a has just had its answer");
+        assert!(is_sent_away(&c.1).await, "the connection that became idle last must be evicted last");
         guests.send_one_away();
         assert!(is_sent_away(&a.1).await);
         drop((a, b, c));

@@ -1,6 +1,6 @@
-//! HTTP/1.1 as a client: one connection at a time, kept for the next request where that is safe.
+//! A minimal HTTP/1.1 client that holds one connection and reuses it when that is safe.
 //!
-//! Never ALPN `h2`: a Go member's peer port offers it and can't speak it.
+//! It never negotiates `h2` with ALPN, because Go etcd's peer port advertises HTTP/2 but cannot serve it.
 
 use super::io::{Connector, Timed, Turn};
 use super::transport::Timeouts;
@@ -20,16 +20,16 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-/// How long an idle connection is kept. The other side closes it after 5 s.
+/// How long an idle connection may be reused. The peer closes it after 5 s.
 const KEPT: Duration = Duration::from_secs(4);
-/// Bytes of an answer that is a text or a small value.
+/// Maximum size in bytes of a response that contains only a message or a small value.
 pub(crate) const ANSWER_MAX: usize = 1 << 20;
 
-/// What a request carries.
+/// The body of an outgoing peer request.
 pub(crate) enum Sending {
-    /// `None` once it was taken.
+    /// A complete body. `None` if it is empty or was already sent.
     Whole(Option<Bytes>),
-    /// Pieces as they come. An error ends the connection, so that the other side sees a cut body.
+    /// A streamed body. An error closes the connection, so that the peer sees a truncated body.
     Pieces(mpsc::Receiver<io::Result<Bytes>>),
 }
 
@@ -66,15 +66,15 @@ impl Body for Sending {
     }
 }
 
-/// How connections are made.
+/// The connector and timeout used to connect to peers.
 #[derive(Clone)]
 pub(crate) struct Dialer {
     pub connector: Arc<dyn Connector>,
-    /// For a connection, TLS included.
+    /// Timeout for establishing a connection, including the TLS handshake.
     pub timeout: Duration,
 }
 
-/// At most one connection to a peer.
+/// An HTTP client that connects on demand and holds at most one connection to a peer.
 pub(crate) struct Line {
     dialer: Dialer,
     read: Option<Duration>,
@@ -89,21 +89,20 @@ struct Kept {
 }
 
 impl Line {
-    /// With deadlines for each read and write, where given.
+    /// Creates a client with optional timeouts for each read and each write.
     pub fn new(dialer: Dialer, read: Option<Duration>, write: Option<Duration>) -> Line {
         Line { dialer, read, write, kept: None }
     }
 
-    /// With both.
+    /// Creates a client with both a read and a write timeout.
     pub fn timed(dialer: Dialer, timeouts: Timeouts) -> Line {
         Line::new(dialer, Some(timeouts.read), Some(timeouts.write))
     }
 
-    /// Sends a request and waits for the head of its answer. A connection that was kept and turns out to be closed is
-    /// replaced, if nothing of the request has left.
+    /// Sends a request and waits for the response headers. If the cached connection turns out to be closed before anything was sent, the request is retried on a new one.
     ///
     /// # Errors
-    /// A text for the log.
+    /// Returns a message for the log if connecting or sending fails.
     pub async fn ask(&mut self, url: &Url, mut request: Request<Sending>) -> Result<Response<Incoming>, String> {
         self.address(url, &mut request).map_err(|e| e.to_string())?;
         if let Some(mut sender) = self.reusable(url).await {
@@ -133,7 +132,7 @@ impl Line {
         Ok(())
     }
 
-    /// The connection of the last request, when its answer was read.
+    /// Takes the cached connection if it leads to `url` and is still usable. Waits until its previous response has been read.
     async fn reusable(&mut self, url: &Url) -> Option<SendRequest<Sending>> {
         let mut kept = self.kept.take().filter(|kept| kept.url == *url && kept.since.elapsed() < KEPT)?;
         kept.sender.ready().await.ok()?;
@@ -155,28 +154,28 @@ impl Line {
         let io = TokioIo::new(Timed::new(io, Turn::default(), self.read, self.write));
         let (sender, connection) =
             http1::Builder::new().title_case_headers(true).handshake(io).await.map_err(|e| text(&e))?;
-        // It ends with the sender and the bodies.
+        // The connection task exits once the sender and all bodies are dropped.
         tokio::spawn(connection);
         Ok(sender)
     }
 
-    /// Whether a connection is kept that may be used again.
+    /// Returns whether the client has a reusable connection.
     pub fn is_open(&self) -> bool {
         self.kept.as_ref().is_some_and(|kept| kept.since.elapsed() < KEPT && !kept.sender.is_closed())
     }
 
-    /// … to there.
+    /// Returns whether the client has a reusable connection to `url`.
     pub fn is_open_to(&self, url: &Url) -> bool {
         self.is_open() && self.kept.as_ref().is_some_and(|kept| kept.url == *url)
     }
 
-    /// The next request gets a connection of its own.
+    /// Drops the cached connection, so that the next request opens a new one.
     pub fn close(&mut self) {
         self.kept = None;
     }
 }
 
-/// An error with its cause.
+/// Formats an error together with its source.
 pub(crate) fn text(e: &hyper::Error) -> String {
     match std::error::Error::source(e) {
         Some(cause) => format!("{e}: {cause}"),
@@ -184,23 +183,23 @@ pub(crate) fn text(e: &hyper::Error) -> String {
     }
 }
 
-/// The next data of a body; `None` at its end.
+/// Returns the next data chunk of `body`, or `None` at its end.
 pub(crate) async fn chunk(body: &mut Incoming) -> Option<Result<Bytes, hyper::Error>> {
     loop {
         let frame = std::future::poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await?;
         match frame.map(Frame::into_data) {
             Ok(Ok(data)) => return Some(Ok(data)),
-            // Trailers.
+            // Skip trailers.
             Ok(Err(_)) => {}
             Err(e) => return Some(Err(e)),
         }
     }
 }
 
-/// All of an answer, up to `max` bytes.
+/// Reads a complete response body.
 ///
 /// # Errors
-/// It is longer, or was cut.
+/// Fails if the body exceeds `max` bytes or is truncated.
 pub(crate) async fn whole(mut body: Incoming, max: usize) -> Result<Bytes, String> {
     let mut all = BytesMut::new();
     while let Some(data) = chunk(&mut body).await {

@@ -1,8 +1,6 @@
-//! Connections: how they are made, and the deadline that ends a silent one.
+//! Establishes peer connections and enforces their I/O timeouts.
 //!
-//! etcd gives each connection of the peer port, and of streams, 5 s for every read and every write (`rafthttp/peer.go`
-//! `ConnReadTimeout`). Streams stay alive by link heartbeats; a connection kept for later dies of it, and so does one
-//! whose other end went away without a word.
+//! Go etcd allows 5 s for each read and write on streams and on connections to the peer port (`ConnReadTimeout` in `rafthttp/peer.go`). Link heartbeats keep streams open. The timeout closes idle pooled connections and connections to peers that disappeared.
 
 use super::url::{Scheme, Url};
 use parking_lot::Mutex;
@@ -23,19 +21,19 @@ use tokio::time::{Instant, Sleep};
 
 /// How long a read or a write may wait (etcd `DefaultConnReadTimeout`, `DefaultConnWriteTimeout`).
 pub(crate) const IO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Idle time before the kernel asks whether the other end is alive, and between its questions.
+/// TCP keepalive idle time, and the interval between keepalive probes.
 const KEEPALIVE: Duration = Duration::from_secs(30);
 
-/// Anything that carries bytes both ways.
+/// A bidirectional byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin + 'static {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> Io for T {}
 
 pub type BoxedIo = Box<dyn Io>;
 
-/// A connection on its way.
+/// A future that resolves to an established connection.
 pub type Connecting = Pin<Box<dyn Future<Output = io::Result<BoxedIo>> + Send>>;
 
-/// Makes connections to peers.
+/// Opens connections to peers.
 pub trait Connector: Send + Sync + 'static {
     fn connect(&self, url: &Url) -> Connecting;
 
@@ -45,23 +43,23 @@ pub trait Connector: Send + Sync + 'static {
     }
 }
 
-/// What an accepted connection goes through before requests are read: nothing, or a TLS handshake. A refusal is an error.
+/// Prepares an accepted connection before requests are read, for example with a TLS handshake. An error rejects the connection.
 pub trait Acceptor: Send + Sync + 'static {
     fn accept(&self, raw: BoxedIo, remote: Option<std::net::SocketAddr>) -> Connecting;
 }
 
-/// No TLS.
+/// A connector and acceptor without TLS.
 #[derive(Clone, Copy, Debug)]
 pub struct Plain;
 
 impl Connector for Plain {
-    /// Names are resolved anew each time.
+    /// Connects to `url`, resolving its host name on every call.
     fn connect(&self, url: &Url) -> Connecting {
         plain(url, None)
     }
 }
 
-/// As [`Plain`], from an address of this host, where given.
+/// Connects to `url` without TLS. `from` is the local address to bind, if any.
 pub(crate) fn plain(url: &Url, from: Option<IpAddr>) -> Connecting {
     let url = url.clone();
     Box::pin(async move {
@@ -79,15 +77,15 @@ impl Acceptor for Plain {
     }
 }
 
-/// A TCP connection to a URL, set up as peers' connections are, from an address of this host, where given.
+/// Opens a TCP connection to `url` with the socket options for peers. `from` is the local address to bind, if any.
 ///
 /// # Errors
-/// No such address, nobody there, or `from` is not this host's or of another kind than the peer's addresses.
+/// Fails if the host cannot be resolved or reached, if `from` is not a local address, or if the peer has no address in the same IP family as `from`.
 pub(crate) async fn tcp(url: &Url, from: Option<IpAddr>) -> io::Result<TcpStream> {
-    tcp_to(url.address().ok_or_else(|| io::Error::other("no host:port"))?, from).await
+    tcp_to(url.address().ok_or_else(|| io::Error::other("peer URL does not have the form host:port"))?, from).await
 }
 
-/// As [`tcp`], to a host and port.
+/// Opens a TCP connection like [`tcp`], given a host and port instead of a URL.
 pub(crate) async fn tcp_to(address: (&str, u16), from: Option<IpAddr>) -> io::Result<TcpStream> {
     // As in Go, an empty host is this machine.
     let host = if address.0.is_empty() { "localhost" } else { go::resolvable(address.0) };
@@ -95,7 +93,7 @@ pub(crate) async fn tcp_to(address: (&str, u16), from: Option<IpAddr>) -> io::Re
     if let Some(from) = from {
         found.retain(|to| to.is_ipv4() == from.is_ipv4());
         if found.is_empty() {
-            return Err(io::Error::other(format!("{} has no address of the same kind as {from}", address.0)));
+            return Err(io::Error::other(format!("{} has no address in the same IP family as the local address {from}", address.0)));
         }
     }
     let stream = tls::dial(found, from).await?;
@@ -104,14 +102,13 @@ pub(crate) async fn tcp_to(address: (&str, u16), from: Option<IpAddr>) -> io::Re
 }
 
 type Found = Result<Vec<SocketAddr>, String>;
-/// Where an answer will be.
+/// Receives the result of a DNS lookup that is in progress.
 type Answer = watch::Receiver<Option<Found>>;
 
-/// Lookups under way. Where nobody answers one holds a thread for up to a minute, which no dial waits for: the next dial waits for the
-/// same answer instead of holding one more, or healthy peers' names would find no thread.
+/// DNS lookups in progress, by host and port. If the DNS server does not respond, a lookup blocks a thread for up to a minute, longer than the dial timeout. Later dials share that lookup, so that retries cannot exhaust the threads needed to resolve healthy peers.
 static LOOKUPS: Mutex<BTreeMap<(String, u16), Answer>> = Mutex::new(BTreeMap::new());
 
-/// What the resolver knows of a name.
+/// Resolves a host and port, joining a lookup in progress if there is one.
 async fn addresses(name: (String, u16)) -> io::Result<Vec<SocketAddr>> {
     if let Ok(ip) = name.0.parse::<IpAddr>() {
         return Ok(vec![SocketAddr::new(ip, name.1)]);
@@ -121,10 +118,10 @@ async fn addresses(name: (String, u16)) -> io::Result<Vec<SocketAddr>> {
     let found = answer.wait_for(Option::is_some).await.map(|found| found.clone());
     match found {
         Ok(found) => found.unwrap_or_else(|| Ok(Vec::new())).map_err(io::Error::other),
-        // The thread that it belonged to has ended.
+        // The runtime that started the lookup has shut down.
         Err(_) => {
             LOOKUPS.lock().remove(&name);
-            Err(io::Error::other("the lookup was given up"))
+            Err(io::Error::other("DNS lookup was canceled"))
         }
     }
 }
@@ -148,13 +145,12 @@ pub(crate) fn set_up(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether it is our turn, so that nothing is to be expected from the other side: shared by a connection and what
-/// answers its requests.
+/// A flag that suspends a connection's read timeout while the server is responding and expects no input. It is shared by the connection and its request handler.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Turn(Arc<AtomicBool>);
 
 impl Turn {
-    /// The request is read. Our turn ends when the result is dropped.
+    /// Sets the flag until the returned guard is dropped. Call this once the request has been read.
     pub fn ours(&self) -> OurTurn {
         self.0.store(true, Ordering::Relaxed);
         OurTurn(self.clone())
@@ -165,7 +161,7 @@ impl Turn {
     }
 }
 
-/// Goes with the response, to its last byte.
+/// A guard that keeps the read timeout suspended until the last byte of the response is written.
 #[derive(Debug)]
 pub(crate) struct OurTurn(Turn);
 
@@ -175,7 +171,7 @@ impl Drop for OurTurn {
     }
 }
 
-/// A connection on which a wait for bytes, or for room, fails after a while.
+/// A connection whose reads and writes fail if they stay blocked for too long.
 pub(crate) struct Timed {
     io: BoxedIo,
     turn: Turn,
@@ -184,16 +180,16 @@ pub(crate) struct Timed {
 }
 
 impl Timed {
-    /// `None`: waits for ever. Reads also do while it is our turn.
+    /// Wraps `io` with read and write timeouts, where `None` disables the timeout. Reads do not time out while `responding` is set.
     pub fn new(io: BoxedIo, turn: Turn, read: Option<Duration>, write: Option<Duration>) -> Timed {
         Timed { io, turn, reading: Deadline::new(read), writing: Deadline::new(write) }
     }
 }
 
-/// Renewed by progress. The timer is set again only when it has run out: progress costs nothing.
+/// An inactivity timeout that restarts on progress. The timer is rearmed only when it fires, which keeps progress cheap.
 struct Deadline {
     timeout: Option<Duration>,
-    /// While something is waited for.
+    /// When the timeout expires. Set only while an operation is blocked.
     at: Option<Instant>,
     sleep: Option<Pin<Box<Sleep>>>,
 }
@@ -207,7 +203,7 @@ impl Deadline {
         self.at = None;
     }
 
-    /// Nothing happened; ready when that has lasted too long.
+    /// Polls the timeout of a blocked operation, and completes with an error when it expires.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Error> {
         let Some(timeout) = self.timeout else { return Poll::Pending };
         let at = *self.at.get_or_insert_with(|| Instant::now() + timeout);
@@ -221,7 +217,7 @@ impl Deadline {
         Poll::Pending
     }
 
-    /// The outcome of an operation, or the timeout instead of a wait.
+    /// Returns `result` if the operation is ready, and otherwise applies the timeout to it.
     fn watch<T>(&mut self, outcome: Poll<io::Result<T>>, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         if outcome.is_ready() {
             self.progress();

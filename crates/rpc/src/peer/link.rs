@@ -1,4 +1,4 @@
-//! One peer as everything that talks to it sees it: addresses, whether it is active, counters.
+//! Per-peer state shared by the transport's tasks: URLs, activity status and counters.
 
 use super::check::{CLUSTER_ID_MISMATCH, hex};
 use super::metrics::Meter;
@@ -11,17 +11,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-/// A peer, or a remote that is only answered.
+/// The state of a peer, or of a remote, which is a sender that the local member list does not contain yet.
 pub(crate) struct Link {
     pub id: u64,
     pub shared: Arc<Shared>,
     pub picker: Picker,
     pub meter: Arc<Meter>,
-    /// Since when it is active.
+    /// When the peer became active, or `None` while it is inactive.
     since: Mutex<Option<Instant>>,
-    /// Whether the last message was dropped for want of room: said once, not for each message.
+    /// Whether the last message was dropped because its queue was full. Used to log once per series of drops.
     dropping: AtomicBool,
-    /// Whether it is of another cluster or version: said once, too.
+    /// Whether a cluster ID or version mismatch has already been logged.
     mismatched: AtomicBool,
 }
 
@@ -37,7 +37,7 @@ impl Link {
         *self.since.lock()
     }
 
-    /// A stream attached, was dialled or brought something, or a POST succeeded.
+    /// Marks the peer as active. Called when a stream is attached, is dialed or delivers data, and when a POST succeeds.
     pub fn activate(&self) {
         let mut since = self.since.lock();
         if since.is_none() {
@@ -47,7 +47,7 @@ impl Link {
         }
     }
 
-    /// A dial, read or write failed.
+    /// Marks the peer as inactive after a failed dial, read or write.
     pub fn deactivate(&self, action: &str, source: &str, why: impl fmt::Display) {
         let error = format!("failed to {action} {} on {source} ({why})", hex(self.id));
         if self.since.lock().take().is_some() {
@@ -59,7 +59,7 @@ impl Link {
         }
     }
 
-    /// The peer takes nothing from this member: it is of another cluster, or its version is too far away.
+    /// Logs, once, that the peer rejects requests because of a cluster ID mismatch or an incompatible version.
     pub fn mismatched(&self, error: &str) {
         if self.mismatched.swap(true, Ordering::Relaxed) {
             return;
@@ -74,14 +74,14 @@ impl Link {
         );
     }
 
-    /// The peer goes; its gauge must not stay.
+    /// Resets the active peer gauge when the peer is removed.
     pub fn forget(&self) {
         if self.since.lock().take().is_some() {
             self.meter.active.down();
         }
     }
 
-    /// A message found no room.
+    /// Records that a message was dropped because its queue was full.
     pub fn dropped(&self, message_type: MessageType) {
         self.meter.sent_failures.up();
         if !self.dropping.swap(true, Ordering::Relaxed) {

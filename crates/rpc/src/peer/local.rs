@@ -1,29 +1,29 @@
-//! What the transport needs of the member it belongs to, and the values that pass between them.
+//! The interface through which the peer transport accesses the local member, and its data types.
 
 use api::raft::Message;
 use bytes::Bytes;
 use std::io;
 use tokio::sync::oneshot;
 
-/// An answer to come; a dropped sender means that the member stopped.
+/// Receives an asynchronous result from the member. A dropped sender means that the member stopped.
 pub type Awaited<T> = oneshot::Receiver<T>;
 
-/// Who this member is to its peers. Fixed for the life of the transport.
+/// The IDs and URLs that identify the local member to its peers. They are fixed for the lifetime of the transport.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub member: u64,
     pub cluster: u64,
-    /// Advertised peer URLs: peers that don't know this member yet answer there.
+    /// The advertised peer URLs. Peers that do not know this member yet send their replies there.
     pub urls: Vec<String>,
 }
 
-/// A member as `/members` shows it.
+/// An entry of the `/members` response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberInfo {
     pub id: u64,
     pub peer_urls: Vec<String>,
     pub is_learner: bool,
-    /// Empty until the member has started.
+    /// The member's name, which is empty until the member has started.
     pub name: String,
     pub client_urls: Vec<String>,
 }
@@ -31,120 +31,120 @@ pub struct MemberInfo {
 /// The hash of the keyspace up to a revision (`/members/hashkv`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HashKv {
-    /// The member's present revision.
+    /// The member's current revision.
     pub revision: i64,
     pub hash: u32,
-    /// −1 when nothing was compacted.
+    /// Revision of the last compaction, or -1 if there has been none.
     pub compact_revision: i64,
     pub hash_revision: i64,
 }
 
-/// A lease as its primary lessor knows it.
+/// The state of a lease according to the primary lessor, which runs on the leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LeaseInfo {
-    /// Seconds left and granted.
+    /// Remaining TTL in seconds.
     pub ttl: i64,
+    /// TTL in seconds with which the lease was granted.
     pub granted_ttl: i64,
-    /// Empty unless asked for.
+    /// The keys attached to the lease, if they were requested.
     pub keys: Vec<Bytes>,
 }
 
-/// Why a forwarded lease request is refused.
+/// The error of a lease request that another member forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseRefusal {
     NotFound,
-    /// This member does not lead.
+    /// This member is not the leader.
     NotPrimary,
-    /// It stopped leading while it looked.
+    /// This member lost leadership while handling the request.
     Demoted,
-    /// What is committed was not applied within a second.
+    /// The committed entries were not applied within one second.
     NotCaughtUp,
     Other(String),
 }
 
-/// The member, as its transport sees it.
+/// The operations of the local member that the peer transport uses.
 ///
-/// Everything here is called on the peer thread, or within a call of [`Transport`](super::Transport), and **must not
-/// block**: it enqueues, or looks at published values. [`ImageSink`]s are the exception, they have threads for it.
+/// Methods are called on the peer thread or from a [`Transport`](super::Transport) method, and **must not block**: they enqueue work or read published state. The exception is [`DbSnapshotSink`], which is used on a blocking thread.
 pub trait Local: Send + Sync + 'static {
-    /// Asked once, at start.
+    /// Returns the member's identity. Called once at startup.
     fn identity(&self) -> Identity;
 
-    /// A message that came over a stream. `false`: there was no room, it is dropped, raft sends again.
+    /// Delivers a message received on a stream. Returns `false` if it was dropped because the queue is full, in which case raft retransmits.
     fn receive(&self, message: Message) -> bool;
 
-    /// A message that came by POST, whose sender waits until raft has taken it. An error's text goes into the log, and for
-    /// snapshots to the sender.
+    /// Delivers a message received by POST, whose sender waits until raft has accepted it. An error is logged and, for a raft snapshot, also returned to the sender.
     fn process(&self, message: Message) -> Awaited<Result<(), String>>;
 
-    /// A message to `id` was lost.
+    /// Reports that a message to member `id` could not be delivered.
     fn report_unreachable(&self, id: u64);
 
-    /// What became of a snapshot to `id`.
+    /// Reports whether a raft snapshot was delivered to member `id`.
     fn report_snapshot(&self, id: u64, arrived: bool);
 
-    /// Whether `id` was a member once and is no longer. Asked for every message: a look-up, not a search.
-    /// It must never be true of an id that is just not known yet: the answer makes that process shut down.
+    /// Returns whether member `id` has been removed from the cluster. This is called for every message, so it must be fast.
+    ///
+    /// It must never return `true` for an ID that is merely unknown, because the resulting response makes that member shut down.
     fn removed(&self, id: u64) -> bool;
 
-    /// A peer says that this member was removed from the cluster for good. Called once; the member has to stop.
+    /// Called once when a peer reports that this member was permanently removed from the cluster. The member must stop.
     fn was_removed(&self);
 
-    /// Sorted by id.
+    /// Returns all cluster members, sorted by ID.
     fn members(&self) -> Vec<MemberInfo>;
 
-    /// Cluster version and storage version as `/version` shows them.
+    /// Returns the cluster version and the storage version for `/version`.
     fn versions(&self) -> (String, String);
 
-    /// Makes a learner a voter; `token` is the client's, for the permission check. Answers all members.
+    /// Promotes a learner to a voter and returns the member list. `token` is the client's auth token for the permission check.
     fn promote(&self, id: u64, token: Option<String>) -> Awaited<Result<Vec<MemberInfo>, api::Error>>;
 
-    /// The hash at `revision`, zero being the present one.
+    /// Computes the KV hash at `revision`, where 0 means the current revision.
     fn hash_kv(&self, revision: i64) -> Awaited<Result<HashKv, api::Error>>;
 
-    /// Renews a lease once what is committed is applied; answers its TTL in seconds.
+    /// Waits until the committed entries are applied, then renews a lease and returns its TTL in seconds.
     fn renew_lease(&self, id: i64) -> Awaited<Result<i64, LeaseRefusal>>;
 
-    /// Looks a lease up once what is committed is applied.
+    /// Waits until the committed entries are applied, then returns a lease's TTL and optionally its keys.
     fn lease_time_to_live(&self, id: i64, keys: bool) -> Awaited<Result<LeaseInfo, LeaseRefusal>>;
 
-    /// Whether a downgrade is under way, after a linearizable read. An error's text goes to the caller.
+    /// Returns whether a downgrade is in progress, after a linearizable read. An error message is sent to the requesting peer.
     fn downgrade_enabled(&self) -> Awaited<Result<bool, String>>;
 
-    /// Opens a place for the database image that belongs to a MsgSnap. Called on a thread that may block.
+    /// Opens a sink for the database snapshot that accompanies a MsgSnap. Called on a thread that may block.
     ///
     /// # Errors
-    /// The image can't be stored; its sender is told the text.
+    /// Fails if the database snapshot cannot be stored. The error is returned to the sender.
     fn receive_image(&self, message: &Message) -> io::Result<Box<dyn ImageSink>>;
 }
 
-/// Takes a database image as it arrives: a temporary file at the member. Used on a thread that may block.
+/// Stores an incoming database snapshot in a temporary file. Used on a thread that may block.
 pub trait ImageSink: Send {
-    /// Appends.
+    /// Appends `bytes` to the database snapshot.
     ///
     /// # Errors
-    /// The image is abandoned, its sender told.
+    /// An error aborts the transfer and is returned to the sender.
     fn write(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// All of it is there: make it durable under its final name. Only then raft gets the message.
+    /// Makes the complete database snapshot durable under its final name. Raft receives the MsgSnap only afterwards.
     ///
     /// # Errors
-    /// The sender is told; raft gets no message.
+    /// An error is returned to the sender, and raft does not receive the message.
     fn finish(self: Box<Self>) -> io::Result<()>;
 
-    /// The rest never came.
+    /// Discards an incomplete database snapshot.
     fn abandon(self: Box<Self>);
 }
 
-/// A database image to be sent. It is dropped when the sending has ended, well or not, on a thread that may block.
-#[expect(clippy::len_without_is_empty, reason = "an image has pages")]
+/// A database snapshot to send to a peer. When the transfer succeeds or fails, it is dropped on a thread that may block.
+#[expect(clippy::len_without_is_empty, reason = "a database snapshot is never empty")]
 pub trait Image: Send + Sync + 'static {
-    /// Bytes; does not change.
+    /// Returns the size in bytes, which must not change.
     fn len(&self) -> u64;
 
-    /// Fills `buffer` from `offset`, both within [`len`](Self::len). Called on a thread that may block.
+    /// Fills `buffer` with the bytes at `offset`. The range lies within [`len`](Self::len). Called on a thread that may block.
     ///
     /// # Errors
-    /// The sending ends, and is reported as failed.
+    /// An error aborts the transfer, which is reported as failed.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
 }

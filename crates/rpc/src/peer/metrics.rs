@@ -1,5 +1,4 @@
-//! Counters of the transport, by peer. Exposition (names, labels) is `metrics::figures`'; the names beside the fields are
-//! etcd's (reference/metrics.md). A counter outlives its peer, as Prometheus wants it.
+//! Per-peer counters of the transport, which `metrics::stats` exports under Go etcd's names. Counters are kept after their peer is removed, as Prometheus expects.
 
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -7,39 +6,42 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Ids that get counters of their own. Ids come from outside; those beyond count under id 0.
+/// Maximum number of peer IDs with their own counters, because IDs are untrusted input. Further IDs are counted under ID 0.
 const METERS_MAX: usize = 1024;
 
-/// One peer's figures at one moment. Id 0 stands for senders that are not identified.
+/// A point-in-time copy of one peer's metrics. ID 0 stands for unidentified senders.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerMetrics {
     pub id: u64,
-    /// `etcd_network_known_peers`.
+    /// Whether the peer is a known member (`etcd_network_known_peers`).
     pub known: bool,
-    /// `etcd_network_active_peers`, `etcd_network_disconnected_peers_total`.
+    /// 1 while the peer is active (`etcd_network_active_peers`).
     pub active: u64,
+    /// Number of disconnections (`etcd_network_disconnected_peers_total`).
     pub disconnected: u64,
-    /// `etcd_network_peer_{sent,received}_bytes_total`; framing included.
+    /// Bytes sent to the peer, including framing (`etcd_network_peer_sent_bytes_total`).
     pub sent_bytes: u64,
+    /// Bytes received from the peer, including framing (`etcd_network_peer_received_bytes_total`).
     pub received_bytes: u64,
-    /// `etcd_network_peer_{sent,received}_failures_total`.
+    /// Number of failed sends (`etcd_network_peer_sent_failures_total`).
     pub sent_failures: u64,
+    /// Number of failed receives (`etcd_network_peer_received_failures_total`).
     pub received_failures: u64,
-    /// `etcd_network_snapshot_send_{success,failures,inflights_total,total_duration_seconds}`.
+    /// Number of database snapshots sent. This and the next three fields are exported as `etcd_network_snapshot_send_*`.
     pub snapshot_sent: u64,
     pub snapshot_send_failures: u64,
     pub snapshot_sending: u64,
     pub snapshot_send_time: Distribution,
-    /// `etcd_network_snapshot_receive_{success,failures,inflights_total,total_duration_seconds}`.
+    /// Number of database snapshots received. This and the next three fields are exported as `etcd_network_snapshot_receive_*`.
     pub snapshot_received: u64,
     pub snapshot_receive_failures: u64,
     pub snapshot_receiving: u64,
     pub snapshot_receive_time: Distribution,
-    /// `etcd_network_peer_round_trip_time_seconds`.
+    /// Round-trip times of probes (`etcd_network_peer_round_trip_time_seconds`).
     pub round_trip_time: Distribution,
 }
 
-/// A histogram's state: `counts[i]` observations of at most `bounds[i]`, each counted once; one more count for the rest.
+/// The state of a histogram. `counts[i]` is the non-cumulative count of the bucket with the upper bound `bounds[i]`. The last count is for larger values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Distribution {
     pub bounds: Vec<Duration>,
@@ -47,7 +49,7 @@ pub struct Distribution {
     pub sum: Duration,
 }
 
-/// A number that goes up, or up and down.
+/// An atomic value that is used as a counter or a gauge.
 #[derive(Debug, Default)]
 pub(crate) struct Count(AtomicU64);
 
@@ -69,7 +71,7 @@ impl Count {
     }
 }
 
-/// Counts of durations in buckets that double.
+/// A histogram of durations whose bucket bounds double.
 #[derive(Debug)]
 pub(crate) struct Histogram {
     first: Duration,
@@ -101,7 +103,7 @@ impl Histogram {
     }
 }
 
-/// One peer's counters.
+/// The transport counters of one peer.
 #[derive(Debug)]
 pub(crate) struct Meter {
     pub active: Count,
@@ -168,7 +170,7 @@ impl Meter {
     }
 }
 
-/// Every peer's counters.
+/// The transport counters of all peers, by member ID.
 #[derive(Debug, Default)]
 pub(crate) struct Meters(Mutex<BTreeMap<u64, Arc<Meter>>>);
 

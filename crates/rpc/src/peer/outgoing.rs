@@ -1,12 +1,10 @@
-//! Which messages leave at all, before their way is chosen (etcdserver `processMessages`, reference/peer-protocol.md 3.4
-//! and 11).
+//! Filters outgoing raft messages before they are routed (`processMessages` in Go etcd's etcdserver).
 
 use api::raft::{EntryKind, Message, MessageType};
 
-/// What of a batch is sent, in its order: no local messages, nothing without an addressee, and of several
-/// acknowledgements of one term to one member only the last, which says what the others say.
+/// Returns the messages of a batch that should be sent, in order. Drops local messages, messages without a recipient, and acknowledgments that a later one to the same member in the same term supersedes.
 ///
-/// etcd keeps the last MsgAppResp of a batch whatever the others are. We keep a rejection: it asks for something else.
+/// Go etcd keeps only the last MsgAppResp of a batch. This function also keeps rejections, because an acknowledgment does not supersede them.
 pub(crate) fn select(messages: Vec<Message>) -> Vec<Message> {
     let mut later: Vec<(u64, u64, u64)> = Vec::new();
     let mut kept: Vec<Message> = messages
@@ -32,20 +30,20 @@ fn covers(later: &[(u64, u64, u64)], m: &Message) -> bool {
     later.iter().any(|(to, term, index)| *to == m.to && *term == m.term && *index >= m.index)
 }
 
-/// Whether a peer may see it.
+/// Returns whether `m` may be sent to a peer.
 fn leaves(m: &Message) -> bool {
     if m.to == 0 || is_local(m.kind) {
         return false;
     }
-    // A Go member panics when it applies one.
+    // A Go etcd member panics when it applies a ConfChangeV2 entry.
     let deadly = m.entries.iter().any(|e| e.kind == EntryKind::ConfChangeV2);
     if deadly {
-        tracing::error!(message_type = ?m.kind, "a message with a ConfChangeV2 is not sent: etcd members would panic");
+        tracing::error!(message_type = ?m.kind, "dropped Raft message with a ConfChangeV2 entry, because Go etcd members would panic on it");
     }
     !deadly
 }
 
-/// Kinds that never leave the member.
+/// Returns whether messages of this type are internal to a member and never sent.
 fn is_local(kind: MessageType) -> bool {
     use MessageType as T;
     matches!(
@@ -82,7 +80,7 @@ mod tests {
             vec![ack(2, 5, 1), reject.clone(), ack(2, 4, 7), beat.clone(), ack(2, 5, 3), ack(3, 5, 1), ack(2, 5, 4)];
         let expected = vec![reject, ack(2, 4, 7), beat, ack(3, 5, 1), ack(2, 5, 4)];
         assert_eq!(select(batch), expected);
-        // A later one that says less, as after a rejection, replaces nothing.
+        // A later acknowledgment with a lower index, as after a rejection, supersedes nothing.
         assert_eq!(select(vec![ack(2, 5, 4), ack(2, 5, 3)]).len(), 2);
     }
 

@@ -1,4 +1,4 @@
-//! `POST /raft`, one message a request: what there is while streams are not (rafthttp `pipeline.go`).
+//! Sends each raft message as a separate `POST /raft`. This is the fallback while no stream is connected (rafthttp's `pipeline.go`).
 
 use super::check::{CLUSTER_ID_MISMATCH, INCOMPATIBLE_VERSION, MISMATCH_MEMBER};
 use super::http::{ANSWER_MAX, Line, Sending, whole};
@@ -14,18 +14,17 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc};
 use tokio::time::timeout;
 
-/// Messages that wait for a connection. Full: the message is dropped and reported (etcd `pipelineBufSize`).
+/// Maximum number of messages waiting for a pipeline connection (Go etcd's `pipelineBufSize`). Further messages are dropped and reported.
 pub(crate) const QUEUE: usize = 64;
-/// Requests at a time (etcd `connPerPipeline`).
+/// Maximum number of concurrent pipeline requests per peer (Go etcd's `connPerPipeline`).
 const CONNECTIONS: usize = 4;
-/// How long an answer may take. etcd waits for ever; a proposal that finds no leader at the other side would hold a
-/// connection as long.
+/// Timeout for the response to a POST. Go etcd has none, so a proposal sent to a member without a leader can occupy a connection indefinitely.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Why a POST failed.
+/// The error of a POST to a peer.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Failed {
-    /// 403: this member was removed from the cluster.
+    /// The peer responded with status 403: this member was removed from the cluster.
     Removed,
     Other(String),
 }
@@ -45,7 +44,7 @@ impl From<String> for Failed {
     }
 }
 
-/// The tasks of a pipeline; they end when they are aborted.
+/// Returns the worker futures of a pipeline, which run until they are aborted.
 pub(crate) fn start(link: &Arc<Link>, queue: mpsc::Receiver<Message>) -> Vec<impl Future<Output = ()> + use<>> {
     let queue = Arc::new(Mutex::new(queue));
     (0..CONNECTIONS).map(|_| work(link.clone(), queue.clone())).collect()
@@ -84,7 +83,7 @@ fn failed(link: &Link, url: &Url, message: &Message, why: &Failed) {
     }
 }
 
-/// Answers the bytes sent.
+/// Posts `message` to `url` and returns the number of bytes sent.
 async fn post(link: &Link, line: &mut Line, url: &Url, message: &Message) -> Result<usize, Failed> {
     let body = Bytes::from(message.encode());
     let len = body.len();
@@ -97,12 +96,12 @@ async fn post(link: &Link, line: &mut Line, url: &Url, message: &Message) -> Res
         Ok(outcome) => outcome.map(|()| len),
         Err(_) => {
             line.close();
-            Err(Failed::Other(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs())))
+            Err(Failed::Other(format!("no response from peer within {} s", ANSWER_TIMEOUT.as_secs())))
         }
     }
 }
 
-/// A POST as peers send it.
+/// Builds a POST request with the headers that identify this member.
 pub(crate) fn request(link: &Link, path: &'static str, content_type: &'static str, body: Sending) -> Request<Sending> {
     let mut request = Request::new(body);
     *request.method_mut() = Method::POST;
@@ -112,13 +111,13 @@ pub(crate) fn request(link: &Link, path: &'static str, content_type: &'static st
     request
 }
 
-/// What the answer to a POST means (rafthttp `checkPostResponse`).
+/// Converts the response to a POST into a result (rafthttp's `checkPostResponse`).
 pub(crate) async fn verdict(link: &Link, url: &Url, response: Response<Incoming>) -> Result<(), Failed> {
     let status = response.status();
     let body = whole(response.into_body(), ANSWER_MAX).await?;
     match status {
         StatusCode::NO_CONTENT => Ok(()),
-        // Somebody else has that address now, who may have taken a removed member's place.
+        // A different member now has that address, perhaps replacing a removed one. This does not mean that the local member was removed.
         StatusCode::FORBIDDEN if String::from_utf8_lossy(&body).contains(MISMATCH_MEMBER) => {
             Err(Failed::Other(MISMATCH_MEMBER.to_owned()))
         }
@@ -128,7 +127,7 @@ pub(crate) async fn verdict(link: &Link, url: &Url, response: Response<Incoming>
     }
 }
 
-/// What a 412 says.
+/// Returns the error message for a 412 response, and logs a version or cluster ID mismatch.
 pub(crate) fn precondition(link: &Link, body: &[u8]) -> String {
     let text = String::from_utf8_lossy(body);
     let text = text.trim_end_matches('\n');

@@ -1,5 +1,4 @@
-//! `GET /raft/probing`, every 4 s over each of two connections: round trips and clocks (rafthttp `probing_status.go` and
-//! the prober that it uses). Findings go to the log and the metrics; nothing depends on them.
+//! Measures round-trip time and clock drift with `GET /raft/probing`, every 4 s on each of two connections (rafthttp's `probing_status.go`). The results are only used for logs and metrics.
 
 use super::check::hex;
 use super::http::{ANSWER_MAX, Line, Sending, whole};
@@ -11,24 +10,25 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// Between probes: less than the 5 s after which the connection would be closed (etcd `proberInterval`).
+/// Interval between probes (Go etcd's `proberInterval`). It is shorter than the 5 s after which an idle connection is closed.
 const INTERVAL: Duration = Duration::from_secs(4);
-/// Between entries of the log and the metrics (etcd `statusMonitoringInterval`, `statusErrorInterval`).
+/// Interval between reports of a healthy peer to the log and metrics (Go etcd's `statusMonitoringInterval`).
 const HEALTHY: Duration = Duration::from_secs(30);
+/// Interval between reports of an unhealthy peer (Go etcd's `statusErrorInterval`).
 const UNHEALTHY: Duration = Duration::from_secs(5);
-/// A clock that is off by more is warned about.
+/// Clock drift above which a warning is logged.
 const DRIFT: SignedDuration = SignedDuration::from_secs(1);
 
-/// The two connections that etcd probes, by the names its log gives them.
+/// The names that Go etcd logs for the two connections it probes.
 pub(crate) const ROUND_TRIPPERS: [&str; 2] = ["ROUND_TRIPPER_SNAPSHOT", "ROUND_TRIPPER_RAFT_MESSAGE"];
 
-/// What the last probe found.
+/// A peer's status according to the latest probe.
 #[derive(Debug, Default, PartialEq)]
 struct Health {
     error: Option<String>,
-    /// Smoothed: an eighth of each new one.
+    /// Smoothed round-trip time. Each new sample has a weight of 1/8.
     rtt: Duration,
-    /// Our clock before theirs.
+    /// How far the local clock is ahead of the peer's.
     drift: SignedDuration,
 }
 
@@ -41,7 +41,7 @@ impl Health {
     }
 }
 
-/// Probes for ever.
+/// Probes the peer until the task is aborted.
 pub(crate) async fn run(link: Arc<Link>, round_tripper: &'static str) {
     let mut line = Line::timed(link.shared.dialer.clone(), link.shared.timeouts);
     let mut url = link.picker.pick();
@@ -53,7 +53,7 @@ pub(crate) async fn run(link: Arc<Link>, round_tripper: &'static str) {
         ticks.tick().await;
         if let Err(why) = probe(&link, &mut line, &url, &mut health).await {
             health.error = Some(why);
-            // Its own choice: a probe says nothing about the streams.
+            // Try the next URL for probes only. A failed probe must not change the URL that streams use.
             url = link.picker.after(&url);
         }
         if Instant::now() >= report {
@@ -79,24 +79,24 @@ async fn probe(link: &Link, line: &mut Line, url: &Url, health: &mut Health) -> 
     if status != StatusCode::OK {
         return Err(format!("unexpected http status {status}"));
     }
-    let theirs = clock(&body).ok_or("no health in the answer")?;
+    let theirs = clock(&body).ok_or("probe response is invalid or reports an unhealthy peer")?;
     health.answered(begin.elapsed(), Timestamp::now(), theirs);
     Ok(())
 }
 
-/// The time in an answer that says `OK`.
+/// Returns the peer's time from a probe response, or `None` if the response is invalid or not `OK`.
 pub(crate) fn clock(body: &[u8]) -> Option<Timestamp> {
     let health: serde_json::Value = serde_json::from_slice(body).ok()?;
     health["OK"].as_bool().filter(|ok| *ok)?;
     health["Now"].as_str()?.parse().ok()
 }
 
-/// The answer of a member whose clock says `now`. UTC, where Go has its local offset.
+/// Formats a probe response for the time `now`. It uses UTC, whereas Go etcd uses the local offset.
 pub(crate) fn answer(now: Timestamp) -> String {
     format!("{{\"OK\":true,\"Now\":\"{now}\"}}\n")
 }
 
-/// Logs and counts; answers when to do so again.
+/// Reports the peer's status to the log and metrics. Returns the delay until the next report.
 fn monitor(link: &Link, round_tripper: &str, health: &Health) -> Duration {
     let remote_peer_id = hex(link.id);
     let rtt = go::format_duration(health.rtt);

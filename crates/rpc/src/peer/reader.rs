@@ -1,4 +1,4 @@
-//! Stream readers: they dial the peer and receive what it writes (rafthttp `streamReader`).
+//! Stream readers, which dial a peer and receive the raft messages that it writes (rafthttp's `streamReader`).
 //!
 //! ```text
 //!      ┌────────────── at most ten dials a second ───────────────┐
@@ -23,12 +23,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Between two dials (etcd `DialRetryFrequency`).
+/// Minimum interval between dial attempts (Go etcd's `DialRetryFrequency`).
 const DIAL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Why there is no stream.
+/// The reason why a stream could not be opened.
 enum Undialled {
-    /// Its version has no such streams; says nothing about its health.
+    /// The peer's version does not support this stream type. This does not mark the peer as inactive.
     Unsupported,
     Failed(String),
 }
@@ -39,7 +39,7 @@ impl From<String> for Undialled {
     }
 }
 
-/// Reads for ever.
+/// Reads one stream from the peer, reconnecting until the task is aborted.
 pub(crate) async fn run(link: Arc<Link>, kind: Kind) {
     loop {
         let begin = Instant::now();
@@ -76,7 +76,7 @@ async fn serve(link: &Link, kind: Kind, body: Incoming) {
     }
 }
 
-// ---- dialling --------------------------------------------------------------------------------------------------
+// Dialing
 
 async fn dial(link: &Link, kind: Kind) -> Result<Incoming, Undialled> {
     let url = link.picker.pick();
@@ -93,7 +93,7 @@ async fn exchange(link: &Link, kind: Kind, url: &Url) -> Result<Incoming, Undial
     match serves_streams(response.headers()) {
         Some(true) => {}
         Some(false) => return Err(Undialled::Unsupported),
-        None => return Err(Undialled::Failed("the peer's version is no version".to_owned())),
+        None => return Err(Undialled::Failed("peer sent an invalid X-Server-Version header".to_owned())),
     }
     match response.status() {
         StatusCode::OK => Ok(response.into_body()),
@@ -128,7 +128,7 @@ async fn refusal(link: &Link, response: Response<Incoming>) -> String {
     }
 }
 
-// ---- reading ---------------------------------------------------------------------------------------------------
+// Reading
 
 enum Decoder {
     App(AppDecoder),
@@ -158,13 +158,13 @@ impl Decoder {
     }
 }
 
-/// Until the peer ends the stream, which is `Ok`.
+/// Decodes and delivers messages. Returns `Ok` when the peer ends the stream.
 async fn read(link: &Link, kind: Kind, mut body: Incoming) -> Result<(), String> {
     let mut decoder = Decoder::new(link, kind);
     while let Some(data) = chunk(&mut body).await {
         let data = data.map_err(|e| text(&e))?;
         link.meter.received_bytes.add(data.len());
-        // A POST that came to nothing meanwhile says little of who talks.
+        // Incoming data shows that the peer is active, even if a POST to it failed in the meantime.
         link.activate();
         decoder.push(data);
         while let Some(frame) = decoder.next().map_err(|e| e.to_string())? {

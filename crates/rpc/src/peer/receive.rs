@@ -1,5 +1,4 @@
-//! What raft gets by POST, database images, and the streams that peers open (rafthttp `pipelineHandler`,
-//! `snapshotHandler`, `streamHandler`).
+//! Handlers for incoming raft messages, database snapshots and stream requests (rafthttp's `pipelineHandler`, `snapshotHandler` and `streamHandler`).
 
 use super::check::{RAFT_TO, SERVER_VERSION, hex, parse_hex};
 use super::codec::{Frame, MESSAGE_MAX, MessageDecoder};
@@ -17,14 +16,14 @@ use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// Database images received at a time. A further one is refused: its sender tries again.
+/// Maximum number of database snapshots received concurrently. Further ones are rejected, and their senders retry.
 pub(crate) const IMAGES_MAX: usize = 4;
-/// Pieces of an image that wait for the disk; then the sender waits.
+/// Maximum number of database snapshot chunks queued for the disk before the sender has to wait.
 const PIECES: usize = 16;
 
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// Where senders are counted that are not known.
+/// The peer ID under which metrics of unidentified senders are recorded.
 const UNKNOWN: u64 = 0;
 
 impl Visit {
@@ -128,7 +127,7 @@ impl Visit {
         }
     }
 
-    /// Stores the image, then gives the message to raft.
+    /// Stores the database snapshot, then passes its MsgSnap to raft.
     async fn stored(
         &mut self,
         message: Message,
@@ -140,7 +139,7 @@ impl Visit {
             return Err(error(StatusCode::BAD_REQUEST, "wrong raft message type"));
         }
         let Some(index) = message.snapshot.as_ref().map(|s| s.metadata.index) else {
-            // Go's handler panics of it.
+            // Go etcd's handler panics in this case.
             return Err(error(StatusCode::BAD_REQUEST, "failed to decode raft message (no snapshot)"));
         };
         let _receiving = Receiving::begin(meter);
@@ -181,10 +180,10 @@ impl Visit {
         })
     }
 
-    /// Moves the image from the network to a thread that may block. Answers its bytes.
+    /// Streams the database snapshot from the network to a blocking thread that stores it. Returns its size in bytes.
     async fn save(&mut self, message: &Message, rest: Bytes, body: Incoming, meter: &Meter) -> Result<u64, String> {
-        let slot = self.shared.images.clone().try_acquire_owned().map_err(|_| "too many snapshots at a time")?;
-        // It takes minutes to come.
+        let slot = self.shared.images.clone().try_acquire_owned().map_err(|_| "too many concurrent incoming snapshots")?;
+        // The transfer can take minutes, so protect the connection from being evicted as idle.
         self.begin_work();
         let (pieces, arriving) = mpsc::channel(PIECES);
         let (local, message) = (self.shared.local.clone(), message.clone());
@@ -202,7 +201,7 @@ impl Visit {
         let stored = storing.await.unwrap_or_else(|e| Err(e.to_string()));
         match fed {
             Err(Unfed::Body(why)) => Err(why),
-            Err(Unfed::Sink) => stored.and(Err("the image was not taken".to_owned())),
+            Err(Unfed::Sink) => stored.and(Err("the snapshot writer stopped before the transfer finished".to_owned())),
             Ok(bytes) => stored.map(|()| bytes),
         }
     }
@@ -256,7 +255,7 @@ impl Visit {
         Ok(Response::new(Body::stream(stream)))
     }
 
-    /// A stream's caller is known by its path.
+    /// Registers the sender of a stream request as a remote. Its ID `from` comes from the request path.
     fn remember_caller(&self, from: u64, headers: &HeaderMap) -> Result<(), Cut> {
         let mut headers = headers.clone();
         let from = HeaderValue::from_str(&hex(from)).map_err(|_| Cut)?;
@@ -275,13 +274,13 @@ fn closing(mut answer: Answer) -> Answer {
     answer
 }
 
-/// Reads the message before an image, and what came with it.
+/// Reads the raft message at the start of a snapshot body. Also returns the database bytes that were read along with it.
 async fn head(body: &mut Incoming) -> Result<(Message, Bytes), String> {
     let mut decoder = MessageDecoder::snapshot();
     loop {
         match decoder.next().map_err(|e| e.to_string())? {
             Some(Frame::Message(message)) => return Ok((message, decoder.into_rest())),
-            // Not a MsgSnap, as the next check says.
+            // The caller rejects this message, because it is not a MsgSnap.
             Some(Frame::LinkHeartbeat) => {
                 return Ok((Message { kind: MessageType::MsgHeartbeat, ..Message::default() }, Bytes::new()));
             }
@@ -296,15 +295,15 @@ async fn head(body: &mut Incoming) -> Result<(Message, Bytes), String> {
     }
 }
 
-/// Why an image did not reach its sink.
+/// The reason why a database snapshot did not reach its sink.
 enum Unfed {
-    /// It was cut on its way.
+    /// Reading the request body failed.
     Body(String),
-    /// The sink gave up, and says why.
+    /// The sink stopped early. Its task returns the cause.
     Sink,
 }
 
-/// Moves pieces and the end. Answers the bytes.
+/// Sends the body's chunks to the sink, followed by `None` to mark the end. Returns the number of bytes.
 async fn forward(
     rest: Bytes,
     mut body: Incoming,
@@ -326,7 +325,7 @@ async fn forward(
     Ok(bytes)
 }
 
-/// On a thread of its own: pieces, then `None` for the end. A channel that closes before was cut.
+/// Writes chunks to `sink` on a blocking thread until it receives `None`. If the channel closes earlier, the transfer was truncated and is discarded.
 fn store(mut sink: Box<dyn ImageSink>, mut arriving: mpsc::Receiver<Option<Bytes>>) -> Result<(), String> {
     loop {
         match arriving.blocking_recv() {
@@ -345,7 +344,7 @@ fn store(mut sink: Box<dyn ImageSink>, mut arriving: mpsc::Receiver<Option<Bytes
     }
 }
 
-/// Counts an image while it arrives.
+/// A guard that counts an incoming database snapshot in the in-flight gauge.
 struct Receiving(Arc<Meter>);
 
 impl Receiving {

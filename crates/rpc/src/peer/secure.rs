@@ -1,4 +1,4 @@
-//! TLS between members. HTTP/1 only, so no application protocol is agreed on: a peer that was offered h2 would speak it.
+//! TLS for peer connections. ALPN is not used, because this transport supports only HTTP/1 and a peer would pick `h2` if it were offered.
 
 use super::io::{Acceptor, BoxedIo, Connecting, Connector, plain, tcp, tcp_to};
 use super::url::{Scheme, Url};
@@ -8,21 +8,21 @@ use std::sync::{Arc, OnceLock};
 use tls::{Client, Live, NamesOf, Pace, Rejected, Server, check_address};
 use tokio::net::UnixStream;
 
-/// Connects by a URL's scheme, with TLS or without.
+/// Connects to peers with or without TLS, depending on the URL scheme.
 #[derive(Debug)]
 pub struct Dial(Arc<Lazy>);
 
 #[derive(Debug)]
 struct Lazy {
     live: Arc<Live>,
-    /// The address that connections come from.
+    /// The local address to bind for outgoing connections.
     from: Option<IpAddr>,
-    /// Made for the first encrypted URL: whom the operating system trusts is many files.
+    /// The TLS client. It is created on first use, because loading the system's root certificates reads many files.
     client: OnceLock<Result<Client, String>>,
 }
 
 impl Dial {
-    /// Peers see connections from `from`, where given, else from wherever the way to them begins.
+    /// Creates a connector. Connections use `from` as their source address if it is set. Otherwise, the routing table selects one.
     pub fn new(live: Arc<Live>, from: Option<IpAddr>) -> Dial {
         Dial(Arc::new(Lazy { live, from, client: OnceLock::new() }))
     }
@@ -44,7 +44,7 @@ impl Connector for Dial {
                 (None, Scheme::Unix | Scheme::Unixs) => Box::new(UnixStream::connect(&url.host).await?),
                 (None, Scheme::Http | Scheme::Https) => Box::new(tcp(&url, lazy.from).await?),
             };
-            // A socket file's name may have a port, too.
+            // The name of a Unix socket may also have the form `host:port`.
             let host = url.address().map_or(url.host.as_str(), |(host, _)| host);
             if url.scheme.is_tls() { lazy.encrypt(host, raw).await } else { Ok(raw) }
         })
@@ -77,7 +77,7 @@ impl Lazy {
             stream = self.encrypt(host, stream).await?;
         }
         if is_socks(proxy) {
-            let (host, port) = url.address().ok_or_else(|| io::Error::other("no host:port"))?;
+            let (host, port) = url.address().ok_or_else(|| io::Error::other("peer URL does not have the form host:port"))?;
             tls::socks5_connect(&mut stream, proxy, host, port).await?;
         } else if url.scheme.is_tls() {
             tls::http_connect(&mut stream, proxy, &url.host).await?;
@@ -98,19 +98,21 @@ fn is_socks(proxy: &go::Url) -> bool {
     matches!(proxy.scheme.as_str(), "socks5" | "socks5h")
 }
 
-/// Takes peers' connections with TLS.
+/// Accepts peer connections with TLS.
 pub struct Gate(Arc<Inner>);
 
 struct Inner {
     server: Server,
-    /// Certificates have to be for the address that they come from, where given.
+    /// If set, a client certificate must be valid for the address that the connection comes from.
     addresses: Option<NamesOf>,
     pace: Pace,
 }
 
 impl Gate {
+    /// Creates an acceptor that uses the reloadable certificates in `live`.
+    ///
     /// # Errors
-    /// There is no certificate to show, or nobody to trust.
+    /// Fails if there is no server certificate or no trusted CA.
     pub fn new(live: Arc<Live>, addresses: Option<NamesOf>) -> Result<Gate, String> {
         let server = Server::new(live, &[])?;
         Ok(Gate(Arc::new(Inner { server, addresses, pace: Pace::default() })))

@@ -1,12 +1,11 @@
-//! The peer port: connections, paths, bodies (rafthttp `http.go`, etcd `etcdhttp/peer.go`). HTTP/1 only.
+//! The HTTP/1 server of the peer port: connections, routing and bodies (rafthttp's `http.go` and Go etcd's `etcdhttp/peer.go`).
 //!
 //! ```text
-//! accept ─► handshake ─► hyper ─► Visit::answer ─┬─ /raft, /raft/snapshot      receive
-//!                        (5 s of silence: closed)├─ /raft/stream/…             streams, whose body we write to
-//!                                                └─ the rest                   endpoints
+//! accept ─► handshake ─► hyper ─► RequestHandler ─┬─ /raft, /raft/snapshot      receive
+//!                        (closed after 5 s idle)  ├─ /raft/stream/…             stream (writes the response body)
+//!                                                 └─ other paths                endpoints
 //! ```
-//! Invariant: 403 and 410 kill the process that asked. They are for members that were removed, and for messages to
-//! another member; never for "unknown" or "not ready".
+//! Statuses 403 and 410 make the requesting member exit. They must only be used for removed members and misaddressed messages, never for an unknown sender or while the local member is not ready.
 
 use super::check::{CLUSTER_ID, PEER_URLS, Refusal, SERVER_FROM, compatible, parse_hex};
 use super::endpoints::PROMOTE;
@@ -35,30 +34,29 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
-/// Connections at a time of one listener. A further one takes the place of who has been silent for longest, or waits. A peer has about
-/// ten.
+/// Maximum number of connections per listener. A peer uses about ten. At the limit, a new connection replaces the longest idle one, or waits if none is idle.
 const CONNECTIONS_MAX: usize = 1024;
-/// For a TLS handshake (etcd's limit).
+/// Timeout for a TLS handshake, as in Go etcd.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause after a failed accept.
+/// Delay before retrying after a failed accept.
 const ACCEPT_BREATH: Duration = Duration::from_millis(50);
-/// Bytes of requests that are being read, of all connections together. Past it: `error reading raft message`.
+/// Maximum total size in bytes of the request bodies being read on all connections. Beyond it, requests fail with `error reading raft message`.
 const BODIES_MAX: usize = 1 << 30;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 
-/// The connection is closed without an answer, as when a handler of Go panics.
+/// An error that closes the connection without a response, as a panicking Go handler does.
 #[derive(Debug)]
 pub(crate) struct Cut;
 
 impl std::fmt::Display for Cut {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("a request that can't be answered")
+        f.write_str("connection aborted because of malformed request headers")
     }
 }
 impl std::error::Error for Cut {}
 
-/// Where peers connect.
+/// A TCP or Unix socket listener for peer connections.
 #[derive(Debug)]
 pub(crate) enum Listener {
     Tcp(TcpListener),
@@ -71,7 +69,7 @@ impl Listener {
             Listener::Tcp(listener) => {
                 let (stream, remote) = listener.accept().await?;
                 set_up(&stream)?;
-                // A listener of both families shows addresses of IPv4 as such of IPv6.
+                // A dual-stack listener reports IPv4 clients with IPv4-mapped IPv6 addresses.
                 Ok((Box::new(stream), Some(SocketAddr::new(remote.ip().to_canonical(), remote.port()))))
             }
             Listener::Unix(listener) => Ok((Box::new(listener.accept().await?.0), None)),
@@ -79,7 +77,7 @@ impl Listener {
     }
 }
 
-/// Accepts for ever.
+/// Accepts and serves peer connections until the task is aborted.
 pub(crate) async fn listen(shared: Arc<Shared>, listener: Listener, acceptor: Arc<dyn Acceptor>) {
     let (slots, guests) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Guests::default());
     loop {
@@ -88,7 +86,7 @@ pub(crate) async fn listen(shared: Arc<Shared>, listener: Listener, acceptor: Ar
                 if slots.available_permits() == 0 {
                     guests.send_one_away();
                 }
-                // Never closed.
+                // The semaphore is never closed.
                 let Ok(slot) = slots.clone().acquire_owned().await else { return };
                 let (guest, sent_away) = guests.welcome();
                 let connection = connection(shared.clone(), acceptor.clone(), raw, remote, guest);
@@ -132,12 +130,12 @@ async fn connection(
     }
 }
 
-/// Serves a connection that takes nobody's place.
+/// Serves a single connection that does not count against any listener's limit.
 pub(crate) async fn serve_one(shared: Arc<Shared>, io: BoxedIo) -> Result<(), String> {
     serve(shared, io, Guests::default().welcome().0).await
 }
 
-/// Serves one connection to its end.
+/// Serves one connection until it closes.
 async fn serve(shared: Arc<Shared>, io: BoxedIo, guest: Arc<Guest>) -> Result<(), String> {
     let turn = Turn::default();
     let Timeouts { read, write } = shared.timeouts;
@@ -155,13 +153,13 @@ async fn serve(shared: Arc<Shared>, io: BoxedIo, guest: Arc<Guest>) -> Result<()
         .map_err(|e| super::http::text(&e))
 }
 
-// ---- requests --------------------------------------------------------------------------------------------------
+// Requests
 
-/// One request.
+/// The state for handling one request on the peer port.
 pub(crate) struct Visit {
     pub shared: Arc<Shared>,
     turn: Turn,
-    /// Once the request is read.
+    /// Suspends the read timeout. Set once the request has been read.
     ours: Option<OurTurn>,
     guest: Arc<Guest>,
     busy: Option<Busy>,
@@ -197,20 +195,20 @@ impl Visit {
         })
     }
 
-    /// The request is read: silence is ours from here to the end of the answer.
+    /// Marks the request as fully read, which suspends the read timeout until the response ends.
     pub(crate) fn begin_turn(&mut self) {
         self.begin_work();
         self.ours = Some(self.turn.ours());
     }
 
-    /// From here to the end of the answer nobody takes its place.
+    /// Protects the connection from being evicted as idle until the response ends.
     pub(crate) fn begin_work(&mut self) {
         if self.busy.is_none() {
             self.busy = Some(self.guest.work());
         }
     }
 
-    /// Checks 1 and 2 of section 2.
+    /// Checks the sender's version and cluster ID. Returns the response to send if the request is rejected.
     pub(crate) fn check(&self, headers: &HeaderMap) -> Result<Option<Answer>, Cut> {
         match compatible(headers, &self.shared.cluster) {
             Ok(()) => Ok(None),
@@ -248,7 +246,7 @@ impl Visit {
         );
     }
 
-    /// Check 3: a sender that our log doesn't know yet is answered where it says.
+    /// Registers the sender as a remote at the URLs in its `X-PeerURLs` header, so that replies reach it before it appears in the local member list.
     pub(crate) fn remember(&self, headers: &HeaderMap) -> Result<(), Cut> {
         let from = headers.get(SERVER_FROM).and_then(|v| parse_hex(v.to_str().ok()?));
         let urls = headers.get(PEER_URLS).filter(|urls| !urls.is_empty());
@@ -260,13 +258,13 @@ impl Visit {
         Ok(())
     }
 
-    /// With our cluster's id, where etcd says it.
+    /// Adds the `X-Etcd-Cluster-ID` header. Use this for the responses that carry it in Go etcd.
     pub(crate) fn signed(&self, mut answer: Answer) -> Answer {
         answer.headers_mut().insert(CLUSTER_ID, self.shared.cluster.clone());
         answer
     }
 
-    /// All of a request's body.
+    /// Reads a complete request body of at most `max` bytes.
     pub(crate) async fn read(&mut self, mut body: Incoming, max: usize) -> Result<Bytes, Unread> {
         let mut held = self.shared.bodies.hold();
         let mut all = BytesMut::new();
@@ -282,18 +280,18 @@ impl Visit {
     }
 }
 
-/// Why a body was not read.
+/// An error while reading a request body.
 #[derive(Debug)]
 pub(crate) enum Unread {
     TooLong,
     Cut(String),
 }
 
-/// Bytes of bodies that are being read.
+/// Tracks the total size in bytes of the request bodies being read.
 #[derive(Debug, Default)]
 pub(crate) struct Bodies(Arc<AtomicUsize>);
 
-/// One body's part; dropped, it gives its room back.
+/// The bytes that one request body has reserved in the budget, released on drop.
 struct Held {
     all: Arc<AtomicUsize>,
     bytes: usize,
@@ -306,7 +304,7 @@ impl Bodies {
 }
 
 impl Held {
-    /// Whether there is room.
+    /// Adds `bytes` to the reservation, and returns whether the total is still within the limit.
     fn more(&mut self, bytes: usize) -> bool {
         self.bytes += bytes;
         self.all.fetch_add(bytes, Ordering::Relaxed) + bytes <= BODIES_MAX
@@ -319,19 +317,19 @@ impl Drop for Held {
     }
 }
 
-// ---- answers ---------------------------------------------------------------------------------------------------
+// Responses
 
 pub(crate) type Answer = Response<Body>;
 
-/// A response's body.
+/// The body of a response on the peer port.
 pub(crate) struct Body {
     content: Content,
-    /// Held until the last byte.
+    /// Guards that suspend the read timeout and idle eviction until the body is sent.
     _held: (Option<OurTurn>, Option<Busy>),
 }
 
 enum Content {
-    /// `None` once it was taken.
+    /// A complete body. `None` if it is empty or was already sent.
     Whole(Option<Bytes>),
     Stream(Box<Outgoing>),
 }
@@ -369,7 +367,7 @@ impl http_body::Body for Body {
     }
 }
 
-/// An answer without a body.
+/// Builds a response without a body.
 pub(crate) fn empty(status: StatusCode) -> Answer {
     let mut answer = Response::new(Body::whole(Bytes::new()));
     *answer.status_mut() = status;
@@ -382,7 +380,7 @@ pub(crate) fn plain(status: StatusCode, content_type: HeaderValue, body: impl In
     answer
 }
 
-/// What Go's `http.Error` writes.
+/// Builds a plain text error response like Go's `http.Error`.
 pub(crate) fn error(status: StatusCode, text: &str) -> Answer {
     let mut answer = plain(status, TEXT, format!("{text}\n"));
     answer.headers_mut().insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));

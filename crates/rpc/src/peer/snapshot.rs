@@ -1,11 +1,10 @@
-//! Sending a database image: `POST /raft/snapshot`, the message first, then the image (rafthttp `snapshot_sender.go`).
+//! Sends a database snapshot with `POST /raft/snapshot`. The body is the MsgSnap followed by the database (rafthttp's `snapshot_sender.go`).
 //!
-//! Invariants:
-//! * The peer thread reads no file: pieces come from threads that may block, two ahead of the network.
-//! * The body is never silent for 2 s, or the receiver would close the connection after 5: the last piece is held back
-//!   until the next one is there, and goes out byte by byte while the disk is late.
-//! * Exactly one report of success or failure for each snapshot that is handed in, unless its peer is removed
-//!   meanwhile, or one of a later term takes its place.
+//! # Invariants
+//!
+//! * The peer thread never reads a file. Blocking threads read the chunks, up to two ahead of the network.
+//! * The body never stalls for 2 s, because the receiver closes the connection after 5 s. To achieve this, each chunk is held back until the next has been read, and is sent byte by byte while the disk is slow.
+//! * Each transfer reports success or failure exactly once, unless its peer is removed or a transfer of a later term replaces it.
 
 use super::check::hex;
 use super::codec::{self, SNAPSHOT_MESSAGE_MAX};
@@ -24,22 +23,22 @@ use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
-/// Bytes read at a time.
+/// Number of bytes read from the database at a time.
 const PIECE: u64 = 128 << 10;
-/// Pieces that wait for the network.
+/// Maximum number of chunks queued for the network.
 const QUEUE: usize = 2;
-/// A byte leaves after so long without a piece from the disk.
+/// While a disk read is pending, one byte is sent at this interval to keep the connection open.
 const SILENCE: Duration = Duration::from_secs(1);
-/// The peer takes no byte for so long: failed. etcd waits until TCP gives up.
+/// The transfer fails if the peer accepts no data for this long. Go etcd waits for the TCP timeout instead.
 const STALL: Duration = Duration::from_secs(30);
-/// How long the peer may take to store the image and answer. etcd waits for ever.
+/// How long the peer may take to store the database snapshot and respond. Go etcd has no such timeout.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(600);
-/// The shortest sleep of a sender that is ahead of its pace.
+/// The shortest time for which the rate limiter sleeps.
 const NAP: Duration = Duration::from_millis(5);
-/// How long the rest of the answer may take (etcd `snapResponseReadTimeout`).
+/// Timeout for reading the response body (Go etcd's `snapResponseReadTimeout`).
 const BODY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A snapshot on its way to a peer, as its sender knows it. Dropped, it ends.
+/// A handle to an outgoing database snapshot transfer. Dropping it aborts the transfer.
 pub(crate) struct Transfer {
     term: u64,
     ended: Arc<AtomicBool>,
@@ -47,12 +46,12 @@ pub(crate) struct Transfer {
 }
 
 impl Transfer {
-    /// Whether a snapshot of `term` has to wait for it. One of a later term does not: the peer has no use for the former.
+    /// Returns whether this transfer is still running and prevents a new one in `term`. A later term is never blocked, because the peer would ignore the older transfer.
     pub fn precedes(&self, term: u64) -> bool {
         self.term >= term && !self.ended.load(Ordering::Relaxed)
     }
 
-    /// Sends a snapshot, and reports what became of it.
+    /// Starts sending a database snapshot. The result is reported to the local member.
     pub fn begin(link: &Arc<Link>, message: Message, image: Arc<dyn Image>) -> Transfer {
         let (term, ended) = (message.term, Arc::<AtomicBool>::default());
         link.meter.snapshot_sending.up();
@@ -67,7 +66,7 @@ impl Drop for Transfer {
     }
 }
 
-/// … and as its task has it. Dropped, it lets go of the image and makes room for the next one.
+/// The state owned by a transfer's task. Dropping it releases the database snapshot and allows the next transfer.
 struct Sent {
     link: Arc<Link>,
     ended: Arc<AtomicBool>,
@@ -78,7 +77,7 @@ impl Drop for Sent {
     fn drop(&mut self) {
         self.link.meter.snapshot_sending.down();
         self.ended.store(true, Ordering::Relaxed);
-        // The last reference may close files.
+        // Drop on a blocking thread, because releasing the last reference may close files.
         let image = self.image.take();
         drop(self.link.shared.runtime.spawn_blocking(move || drop(image)));
     }
@@ -88,7 +87,7 @@ async fn send(sent: Sent, message: Message) {
     let link = sent.link.clone();
     let Some(image) = sent.image.as_ref() else { return };
     let outcome = exchange(&link, &message, image).await;
-    // The report may bring the next snapshot.
+    // Finish this transfer first, because the report may start the next one.
     drop(sent);
     match outcome {
         Ok(()) => link.shared.local.report_snapshot(link.id, true),
@@ -132,12 +131,12 @@ fn failed(link: &Link, url: &Url, why: &Failed) {
     link.meter.snapshot_send_failures.up();
 }
 
-/// Answers the bytes sent.
+/// Posts the message and the database snapshot, and returns the number of bytes sent.
 async fn post(link: &Link, url: &Url, message: &Message, image: &Arc<dyn Image>) -> Result<usize, Failed> {
     let mut head = BytesMut::new();
     codec::put_message(&mut head, message);
     if head.len() as u64 - 8 > SNAPSHOT_MESSAGE_MAX {
-        return Err(Failed::Other("the snapshot's message is larger than peers take".to_owned()));
+        return Err(Failed::Other("snapshot message exceeds the 64 MiB that peers accept".to_owned()));
     }
     let sent = head.len() + usize::try_from(image.len()).unwrap_or(usize::MAX);
     let (pieces, body) = mpsc::channel(QUEUE);
@@ -147,7 +146,7 @@ async fn post(link: &Link, url: &Url, message: &Message, image: &Arc<dyn Image>)
         let response = line.ask(url, post).await?;
         match timeout(BODY_TIMEOUT, verdict(link, url, response)).await {
             Ok(verdict) => verdict,
-            Err(_) => Err(Failed::Other("the answer's body does not end".to_owned())),
+            Err(_) => Err(Failed::Other("timed out reading the snapshot response body".to_owned())),
         }
     };
     let feeding = async {
@@ -157,11 +156,11 @@ async fn post(link: &Link, url: &Url, message: &Message, image: &Arc<dyn Image>)
     };
     tokio::select! {
         outcome = exchange => outcome.map(|()| sent),
-        () = feeding => Err(Failed::Other(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs()))),
+        () = feeding => Err(Failed::Other(format!("no response from peer within {} s of sending the snapshot", ANSWER_TIMEOUT.as_secs()))),
     }
 }
 
-/// Puts head and image into the body, at most `rate` bytes a second.
+/// Writes `head` and then the database snapshot to the request body, at no more than `rate` bytes per second.
 async fn feed(pieces: &mpsc::Sender<io::Result<Bytes>>, head: Bytes, image: &Arc<dyn Image>, rate: u64) {
     let mut pace = Pace::new(rate);
     let mut held = head;
@@ -180,7 +179,7 @@ async fn feed(pieces: &mpsc::Sender<io::Result<Bytes>>, head: Bytes, image: &Arc
                         return;
                     }
                 }
-                // Nothing left to say.
+                // No withheld bytes are left to send, so keep waiting for the disk.
                 Err(_) => {}
             }
         };
@@ -192,7 +191,7 @@ async fn feed(pieces: &mpsc::Sender<io::Result<Bytes>>, head: Bytes, image: &Arc
         offset += len;
         pace.pass(len).await;
     }
-    // A receiver that is gone has said why.
+    // If the receiver was dropped, the request has failed and reports its own error.
     let _ = pieces.send(Ok(held)).await;
 }
 
@@ -202,7 +201,7 @@ fn read(image: &dyn Image, offset: u64, len: u64) -> io::Result<Bytes> {
     Ok(piece.into())
 }
 
-/// Lets a number of bytes a second pass.
+/// Limits throughput to a number of bytes per second.
 struct Pace {
     rate: u64,
     begin: Instant,
@@ -214,13 +213,13 @@ impl Pace {
         Pace { rate: rate.max(1), begin: Instant::now(), passed: 0 }
     }
 
-    /// Sleeps as long as the bytes so far are ahead of time. What was late is not made up for.
+    /// Records `len` bytes and sleeps if the sender is ahead of the rate. Falling behind does not allow a later burst.
     async fn pass(&mut self, len: u64) {
         self.passed = self.passed.saturating_add(len);
         let due = Duration::from_micros(self.passed.saturating_mul(1_000_000) / self.rate);
         let spent = self.begin.elapsed();
         match due.checked_sub(spent) {
-            // Timers count milliseconds: shorter sleeps would last too long.
+            // Skip very short sleeps, which the timer's millisecond granularity would inflate.
             Some(early) if early >= NAP => tokio::time::sleep(early).await,
             Some(_) => {}
             None => (self.begin, self.passed) = (Instant::now(), 0),

@@ -1,18 +1,19 @@
-//! Stream writers: the peer's GET is the connection, its response's body carries our messages (rafthttp `streamWriter`).
+//! Stream writers. The peer opens a stream with a GET, and the response body carries this member's raft messages (rafthttp's `streamWriter`).
 //!
 //! ```text
-//!            attach (a GET)                     the connection ends, or another one is attached
-//!  nobody ─────────────────► attached ──────────────────────────────► nobody / the other one
-//!                            queue ─► encoder ─► body                 (what is queued is lost: unreachable)
-//!                              │ close (the peer is removed)
-//!                              └─► the rest of the queue, then the end
+//!              attach (a GET)                   the connection closes or is replaced
+//!  detached ─────────────────► attached ──────────────────────────────► detached / new connection
+//!                              queue ─► encoder ─► body                 (queued messages are lost: unreachable)
+//!                                │ close (the peer is removed)
+//!                                └─► drain the queue, then end the stream
 //! ```
-//! Invariants:
-//! * The encoder lives and dies with the connection, so that a new one begins with a whole message.
-//! * While attached, something is written every 5/3 s at least: the peer closes a stream that is silent for 5 s.
-//! * A peer that is removed still gets what was sent before: among it is the commit index by which it learns that it is
-//!   removed, and by which it answers the client who asked it to remove itself.
-//! * Bytes leave when the queue is empty, after 2048 messages, or with 64 KiB: the body then says that it has no more.
+//!
+//! # Invariants
+//!
+//! * Each connection has its own encoder, so a new connection starts with a full message.
+//! * An attached stream writes at least every 5/3 s, because the peer closes a stream that is idle for 5 s.
+//! * A removed peer still receives the messages queued earlier. They carry the commit index that it needs to apply its own removal and to respond to the client that requested it.
+//! * Output is flushed when the queue is empty, after 2048 messages, or at 64 KiB.
 
 use super::check::hex;
 use super::codec::{self, AppEncoder};
@@ -27,29 +28,28 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Interval, MissedTickBehavior};
 
-/// Messages that wait for the connection. Full: the message is dropped and reported (etcd `streamBufSize`).
+/// Maximum number of messages queued for a stream (Go etcd's `streamBufSize`). Further messages are dropped and reported.
 pub(crate) const QUEUE: usize = 4096;
-/// Messages in one write (etcd flushes after more than `streamBufSize/2`).
+/// Maximum number of messages per write. Go etcd flushes after more than `streamBufSize/2`.
 const BATCH: usize = QUEUE / 2;
-/// Bytes after which a write is begun.
+/// Number of buffered bytes that triggers a write.
 const WRITE: usize = 64 << 10;
-/// Between link heartbeats (etcd `ConnReadTimeout / 3`): by the shortest timeout there is, since the peer may have another
-/// than ours.
+/// Interval between link heartbeats (Go etcd's `ConnReadTimeout / 3`). It is based on the minimum read timeout, because the peer's setting may differ from the local one.
 const HEARTBEAT: Duration = Duration::from_millis(IO_TIMEOUT.as_millis() as u64 / 3);
 
-/// The two streams to a peer.
+/// The two types of stream to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// MsgApp only, msgappv2 framing.
+    /// Carries only MsgApp messages, in msgappv2 framing.
     App,
-    /// Everything else.
+    /// Carries all other messages.
     Message,
 }
 
 impl Kind {
     pub const ALL: [Kind; 2] = [Kind::App, Kind::Message];
 
-    /// The path, without the caller's id.
+    /// Returns the stream's URL path, without the trailing ID of the requesting member.
     pub fn path(self) -> &'static str {
         match self {
             Kind::App => "/raft/stream/msgapp",
@@ -57,7 +57,7 @@ impl Kind {
         }
     }
 
-    /// As etcd's log has it.
+    /// Returns the stream's name as Go etcd logs it.
     pub fn name(self) -> &'static str {
         match self {
             Kind::App => "stream MsgApp v2",
@@ -66,11 +66,11 @@ impl Kind {
     }
 }
 
-/// What becomes of a message that is handed to a queue.
-#[expect(clippy::large_enum_variant, reason = "the message goes on at once")]
+/// The result of queuing a message on a stream.
+#[expect(clippy::large_enum_variant, reason = "the returned message is forwarded immediately")]
 pub(crate) enum Offered {
     Queued,
-    /// No connection: try another way.
+    /// The stream has no connection. The message is returned so that the caller can use another route.
     Nobody(Message),
     Full,
 }
@@ -81,7 +81,7 @@ pub(crate) struct Writer(Mutex<Attached>);
 
 #[derive(Default)]
 struct Attached {
-    /// Counts attachments: an older connection can't detach a newer one.
+    /// Incremented on each attachment, so that an old connection cannot detach a newer one.
     generation: u64,
     queue: Option<mpsc::Sender<Message>>,
 }
@@ -94,13 +94,13 @@ impl Writer {
             Some(queue) => match queue.try_send(message) {
                 Ok(()) => Offered::Queued,
                 Err(TrySendError::Full(_)) => Offered::Full,
-                // Its connection is about to detach.
+                // The connection has closed and is about to detach.
                 Err(TrySendError::Closed(message)) => Offered::Nobody(message),
             },
         }
     }
 
-    /// Another connection takes over; the one before ends.
+    /// Attaches a new connection, which ends the previous one. Returns its generation and its queue.
     fn attach(&self) -> (u64, mpsc::Receiver<Message>) {
         let (sender, receiver) = mpsc::channel(QUEUE);
         let mut attached = self.0.lock();
@@ -109,7 +109,7 @@ impl Writer {
         (attached.generation, receiver)
     }
 
-    /// Whether `generation` was still the one.
+    /// Detaches the connection with this `generation`, and returns whether it was still attached.
     fn detach(&self, generation: u64) -> bool {
         let mut attached = self.0.lock();
         let current = attached.generation == generation && attached.queue.is_some();
@@ -119,12 +119,12 @@ impl Writer {
         current
     }
 
-    /// Whether another connection has taken over from this one.
+    /// Returns whether a newer connection has replaced the one with this `generation`.
     fn replaced(&self, generation: u64) -> bool {
         self.0.lock().generation != generation
     }
 
-    /// Ends the connection, when what is queued has left.
+    /// Ends the stream after the queued messages have been sent.
     pub fn close(&self) {
         self.0.lock().queue = None;
     }
@@ -151,7 +151,7 @@ impl Encoder {
     }
 }
 
-/// The body of a stream's response: never ends by itself.
+/// The response body of a stream. It continues until the stream is closed or replaced.
 pub(crate) struct Outgoing {
     link: Arc<Link>,
     kind: Kind,
@@ -184,11 +184,11 @@ impl Outgoing {
         Outgoing { link, kind, writer, generation, queue, encoder, heartbeat }
     }
 
-    /// The next bytes; `None` ends the stream.
+    /// Polls for the next batch of encoded messages, or `None` when the stream ends.
     pub fn poll_bytes(&mut self, cx: &mut Context<'_>) -> Poll<Option<Bytes>> {
         let mut buffer = BytesMut::new();
         for _ in 0..BATCH {
-            // What is queued for a connection that another one replaced does not count any more.
+            // Discard the queue of a connection that has been replaced.
             if self.queue.is_closed() && self.writer.replaced(self.generation) {
                 return Poll::Ready(None);
             }
@@ -203,7 +203,7 @@ impl Outgoing {
         }
         if self.heartbeat.poll_tick(cx).is_ready() {
             self.encoder.put_heartbeat(&mut buffer);
-            // Asks to be woken for the next one.
+            // Poll again to register the waker for the next tick.
             let _ = self.heartbeat.poll_tick(cx);
         }
         if buffer.is_empty() {

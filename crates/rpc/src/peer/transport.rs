@@ -1,10 +1,10 @@
-//! The handle, who is known, and which way a message takes (rafthttp `transport.go`, `peer.go`).
+//! The `Transport` handle, the set of known peers, and message routing (rafthttp's `transport.go` and `peer.go`).
 //!
-//! | message | way |
+//! | message | route |
 //! |---|---|
-//! | to a member that is not known | dropped |
-//! | to a remote (known by a POST of its own only) | `POST /raft` |
-//! | MsgSnap | `POST /raft` (with its image: [`Transport::send_snapshot`]) |
+//! | to an unknown member | dropped |
+//! | to a remote (a sender known only from its own requests) | `POST /raft` |
+//! | MsgSnap | `POST /raft`, or [`Transport::send_snapshot`] if it has a database snapshot |
 //! | MsgApp | msgapp stream, else message stream, else `POST /raft` |
 //! | any other | message stream, else `POST /raft` |
 
@@ -31,30 +31,30 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::AbortHandle;
 
-/// Senders that are known by their POSTs only. Past it: not answered; they become peers, or go.
+/// Maximum number of remotes, which are senders known only from their own requests. Further senders get no replies until they become peers.
 const REMOTES_MAX: usize = 64;
-/// Threads for name resolution and images. They come when needed.
+/// Maximum number of blocking threads for DNS lookups and database snapshot I/O. They are started on demand.
 const BLOCKING_THREADS_MAX: usize = 64;
-/// How long a stop waits for them.
+/// How long shutdown waits for the blocking threads.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Settings of a transport.
 #[derive(Clone)]
 pub struct Config {
     pub connector: Arc<dyn Connector>,
-    /// For a connection, TLS included. etcd: one second and an election timeout.
+    /// Timeout for connecting to a peer, including the TLS handshake. Go etcd uses one second plus the election timeout.
     pub dial_timeout: Duration,
-    /// Bytes a second of a database image that is sent, for each peer.
+    /// Maximum rate for sending a database snapshot, in bytes per second per peer.
     pub snapshot_rate: u64,
     pub timeouts: Timeouts,
 }
 
-/// How long connections to and from peers wait for bytes.
+/// I/O timeouts of incoming and outgoing peer connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timeouts {
-    /// … to come (`--raft-read-timeout`).
+    /// How long a read may block (`--raft-read-timeout`).
     pub read: Duration,
-    /// … to be taken (`--raft-write-timeout`).
+    /// How long a write may block (`--raft-write-timeout`).
     pub write: Duration,
 }
 
@@ -64,8 +64,9 @@ impl Default for Timeouts {
     }
 }
 
-/// Sends to, and receives from, the other members. A cheap handle; everything runs on one thread, which ends when
-/// [`stop`](Self::stop) is called or the last handle is dropped.
+/// Exchanges raft messages with the other members.
+///
+/// The handle is cheap to clone. All work runs on one thread, which exits when [`stop`](Self::stop) is called or the last handle is dropped.
 #[derive(Clone)]
 pub struct Transport {
     shared: Arc<Shared>,
@@ -77,20 +78,20 @@ struct Thread {
     handle: Mutex<Option<std::thread::JoinHandle<()>>>,
 }
 
-/// What all tasks share.
+/// State shared by all tasks of the transport.
 pub(crate) struct Shared {
     pub local: Arc<dyn Local>,
     pub identity: Identity,
-    /// Our cluster's id as headers have it.
+    /// The local cluster ID as a header value.
     pub cluster: HeaderValue,
-    /// What we say about ourselves in requests.
+    /// The headers that identify this member in outgoing requests.
     pub signature: HeaderMap,
     pub dialer: Dialer,
     pub snapshot_rate: u64,
     pub timeouts: Timeouts,
     pub meters: Meters,
     pub bodies: Bodies,
-    /// Places for images that arrive.
+    /// Limits the number of database snapshots received concurrently.
     pub images: Arc<Semaphore>,
     pub runtime: Handle,
     table: RwLock<Table>,
@@ -104,7 +105,7 @@ struct Table {
     stopped: bool,
 }
 
-/// Tasks that end with their owner.
+/// A set of tasks that are aborted on drop.
 #[derive(Default)]
 struct Tasks(Vec<AbortHandle>);
 
@@ -114,29 +115,29 @@ impl Drop for Tasks {
     }
 }
 
-/// Another member.
+/// The streams, pipeline and tasks for one other cluster member.
 pub(crate) struct Peer {
     pub link: Arc<Link>,
     app: Arc<Writer>,
     message: Arc<Writer>,
-    /// Posts the messages that find no stream.
+    /// The pipeline, which sends messages by POST while no stream is attached.
     remote: Remote,
-    /// The database image that was sent last.
+    /// The most recent database snapshot transfer.
     snapshot: Mutex<Option<snapshot::Transfer>>,
     _tasks: Tasks,
 }
 
-/// A sender whom our log does not know yet. It is answered, no more.
+/// A sender that is not in the local member list yet. It can be sent messages by POST, but has no streams.
 struct Remote {
     link: Arc<Link>,
     pipeline: mpsc::Sender<Message>,
     _tasks: Tasks,
 }
 
-/// A message that was not queued: to whom, and whether it was a snapshot.
+/// The recipient of a message that could not be queued, and whether the message was a MsgSnap.
 type Lost = (u64, bool);
 
-// ---- one member's queues ---------------------------------------------------------------------------------------
+// Per-peer queues
 
 impl Peer {
     fn start(shared: &Arc<Shared>, remote: Remote) -> Peer {
@@ -158,7 +159,7 @@ impl Peer {
         }
     }
 
-    /// Whether there was room.
+    /// Queues `message` on the best available route. Returns `false` if that queue is full.
     fn send(&self, message: Message) -> bool {
         let mut message = message;
         let streams: &[&Writer] = match message.kind {
@@ -176,7 +177,7 @@ impl Peer {
         self.remote.pipeline.try_send(message).is_ok()
     }
 
-    /// Whether none that counts is on its way already.
+    /// Starts a database snapshot transfer. Returns `false` if one of the same or a later term is in progress.
     fn send_snapshot(&self, message: Message, image: Arc<dyn Image>) -> bool {
         let mut snapshot = self.snapshot.lock();
         let free = !snapshot.as_ref().is_some_and(|before| before.precedes(message.term));
@@ -209,7 +210,7 @@ impl Drop for Remote {
     }
 }
 
-// ---- who is known ----------------------------------------------------------------------------------------------
+// Peer table
 
 impl Table {
     fn route(&self, message: Message) -> Option<Lost> {
@@ -251,7 +252,7 @@ impl Shared {
                 || table.remotes.contains_key(&id)
                 || table.remotes.len() >= REMOTES_MAX
         };
-        // Almost always so.
+        // Check under the read lock first, because the sender is almost always known.
         if known(&self.table.read()) || id == self.identity.member || self.local.removed(id) {
             return;
         }
@@ -268,7 +269,7 @@ impl Shared {
         }
     }
 
-    /// Whether a message may reach raft (etcdserver `Process`).
+    /// Rejects a message from a removed member or to another member before it reaches raft (`Process` in Go etcd's etcdserver).
     pub fn admit(&self, message: &Message) -> Result<(), &'static str> {
         if self.local.removed(message.from) {
             tracing::warn!(
@@ -289,7 +290,7 @@ impl Shared {
         }
     }
 
-    /// A peer says so. It is fatal, and said once.
+    /// Handles a peer's report that this member was removed. This is fatal, and the member is notified only once.
     pub fn was_removed(&self) {
         if !self.told_removed.swap(true, Ordering::Relaxed) {
             tracing::error!("the member has been permanently removed from the cluster");
@@ -319,13 +320,13 @@ fn signature(identity: &Identity) -> io::Result<HeaderMap> {
     fields.map(|(name, value)| Ok((name, HeaderValue::try_from(value).map_err(io::Error::other)?))).collect()
 }
 
-// ---- the handle ------------------------------------------------------------------------------------------------
+// Public handle
 
 impl Transport {
-    /// Starts the peer thread. Nobody is known yet, and nothing listens.
+    /// Starts the peer thread, without any peers or listeners.
     ///
     /// # Errors
-    /// There is no thread to be had, or the advertised URLs are no header.
+    /// Fails if the thread cannot be started or the advertised URLs are not a valid header value.
     pub fn start(config: Config, local: Arc<dyn Local>) -> io::Result<Transport> {
         let identity = local.identity();
         let cluster = HeaderValue::try_from(hex(identity.cluster)).map_err(io::Error::other)?;
@@ -352,15 +353,14 @@ impl Transport {
         };
         let (stop, mut stopped) = watch::channel(false);
         let handle = std::thread::Builder::new().name("peer".to_owned()).spawn(move || {
-            // An error means that the last handle is gone.
+            // An error means that the last `Transport` handle was dropped, which also stops the thread.
             let _ = runtime.block_on(stopped.wait_for(|stop| *stop)).map(drop);
             runtime.shutdown_timeout(STOP_TIMEOUT);
         })?;
         Ok(Transport { shared: Arc::new(shared), thread: Arc::new(Thread { stop, handle: Mutex::new(Some(handle)) }) })
     }
 
-    /// Sends what a peer may see, by the ways in this module's table. Never blocks. What finds no room is dropped and
-    /// reported before this returns.
+    /// Filters `messages` and queues them for their recipients, without blocking. A message whose queue is full is dropped and reported before this returns.
     pub fn send(&self, messages: Vec<Message>) {
         let mut lost = Vec::new();
         {
@@ -375,8 +375,9 @@ impl Transport {
         self.shared.report(&lost);
     }
 
-    /// Sends a MsgSnap with its database image, and reports what became of it: at once if another one of this term is on its
-    /// way to the same peer, or if the peer is not known. One of an earlier term is given up, without a report.
+    /// Sends a MsgSnap with its database snapshot, and reports the result to the local member.
+    ///
+    /// Failure is reported immediately if the peer is unknown or a transfer of this term to it is in progress. A transfer of an earlier term is aborted without a report.
     pub fn send_snapshot(&self, message: Message, image: Arc<dyn Image>) {
         let to = message.to;
         let begun = self.shared.peer(to).is_some_and(|peer| peer.send_snapshot(message, image));
@@ -385,10 +386,10 @@ impl Transport {
         }
     }
 
-    /// A member that is to be talked to. One that is known already keeps its URLs.
+    /// Adds a peer and starts connecting to it. An existing peer keeps its URLs.
     ///
     /// # Errors
-    /// A URL is none, or there is none; nothing changed.
+    /// Fails without changing anything if `urls` is empty or contains an invalid URL.
     pub fn add_peer(&self, id: u64, urls: &[String]) -> Result<(), String> {
         let parsed = Url::parse_list(urls.iter().map(String::as_str))?;
         let mut table = self.shared.table.write();
@@ -403,19 +404,19 @@ impl Transport {
         Ok(())
     }
 
-    /// A member that is only answered, so that it may catch up. No more than 64 of them.
+    /// Adds a remote: a member that is reached only by POST, which lets a joining member catch up. At most 64 remotes are kept.
     ///
     /// # Errors
-    /// A URL is none, or there is none; nothing changed.
+    /// Fails without changing anything if `urls` is empty or contains an invalid URL.
     pub fn add_remote(&self, id: u64, urls: &[String]) -> Result<(), String> {
         self.shared.add_remote(id, Url::parse_list(urls.iter().map(String::as_str))?);
         Ok(())
     }
 
-    /// New URLs for a peer. Streams that stand are kept.
+    /// Replaces a peer's URLs. Established streams stay open.
     ///
     /// # Errors
-    /// A URL is none, or there is none; nothing changed.
+    /// Fails without changing anything if `urls` is empty or contains an invalid URL.
     pub fn update_peer(&self, id: u64, urls: &[String]) -> Result<(), String> {
         let parsed = Url::parse_list(urls.iter().map(String::as_str))?;
         if let Some(peer) = self.shared.peer(id) {
@@ -430,7 +431,7 @@ impl Transport {
         Ok(())
     }
 
-    /// Ends everything with a peer.
+    /// Removes a peer and stops all communication with it.
     pub fn remove_peer(&self, id: u64) {
         let removed = self.shared.table.write().peers.remove(&id);
         let (local_member_id, removed_remote_peer_id) = (self.shared.local_id(), hex(id));
@@ -440,28 +441,28 @@ impl Transport {
         }
     }
 
-    /// Ends everything with all peers. Remotes stay.
+    /// Removes all peers, but keeps the remotes.
     pub fn remove_all(&self) {
         let peers = std::mem::take(&mut self.shared.table.write().peers);
         drop(peers);
     }
 
-    /// Since when a peer is active; `None` for one that is not, or not known.
+    /// Returns when the peer became active, or `None` if it is inactive or unknown.
     pub fn active_since(&self, id: u64) -> Option<Instant> {
         self.shared.peer(id)?.link.active_since()
     }
 
-    /// Counters of everyone who was ever talked to, by id.
+    /// Returns the metrics of all current and former peers, sorted by ID.
     pub fn metrics(&self) -> Vec<PeerMetrics> {
         let table = self.shared.table.read();
         let figures = self.shared.meters.read().into_iter();
         figures.map(|of| PeerMetrics { known: table.peers.contains_key(&of.id), ..of }).collect()
     }
 
-    /// Serves peers that connect to `listener`, through `acceptor`.
+    /// Serves peer connections from a TCP listener, using `acceptor` for their handshakes.
     ///
     /// # Errors
-    /// The listener can't be used.
+    /// Fails if the listener cannot be registered with the runtime.
     pub fn listen(&self, listener: std::net::TcpListener, acceptor: Arc<dyn Acceptor>) -> io::Result<()> {
         listener.set_nonblocking(true)?;
         let _runtime = self.shared.runtime.enter();
@@ -470,10 +471,10 @@ impl Transport {
         Ok(())
     }
 
-    /// The same on a unix socket.
+    /// Serves peer connections from a Unix socket listener, using `acceptor` for their handshakes.
     ///
     /// # Errors
-    /// The listener can't be used.
+    /// Fails if the listener cannot be registered with the runtime.
     pub fn listen_unix(
         &self,
         listener: std::os::unix::net::UnixListener,
@@ -496,8 +497,7 @@ impl Transport {
         });
     }
 
-    /// Closes all connections and waits until the peer thread has ended. Messages are dropped from here on. Not to be
-    /// called on the peer thread.
+    /// Closes all connections and waits for the peer thread to exit. Later messages are dropped. Must not be called on the peer thread.
     pub fn stop(&self) {
         let (peers, remotes) = {
             let mut table = self.shared.table.write();
@@ -507,7 +507,7 @@ impl Transport {
         drop((peers, remotes));
         self.thread.stop.send_replace(true);
         if let Some(handle) = self.thread.handle.lock().take() {
-            // A panic there was shown when it happened.
+            // Ignore a panic of the peer thread, because the panic hook has already reported it.
             let _ = handle.join();
         }
     }

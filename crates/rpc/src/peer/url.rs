@@ -1,4 +1,4 @@
-//! Where a peer listens, and which of its URLs is tried next (etcd `types.NewURLs`, rafthttp `urlpick.go`).
+//! Peer URLs and failover between them (Go etcd's `types.NewURLs` and rafthttp's `urlpick.go`).
 
 use go::MemberUrl;
 pub use go::Scheme;
@@ -59,14 +59,14 @@ impl fmt::Display for Url {
     }
 }
 
-/// A peer's URLs and the one in use. Which one works is found out by all that talk to the peer together.
+/// A peer's URLs and the index of the one in use. All tasks for the peer share it, so they fail over together.
 #[derive(Debug)]
 pub(crate) struct Picker(Mutex<(Vec<Url>, usize)>);
 
 impl Picker {
-    /// `urls` is not empty.
+    /// Creates a picker that starts with the first URL. Panics if `urls` is empty.
     pub fn new(urls: Vec<Url>) -> Picker {
-        assert!(!urls.is_empty(), "a peer has a URL");
+        assert!(!urls.is_empty(), "a peer must have at least one URL");
         Picker(Mutex::new((urls, 0)))
     }
 
@@ -75,14 +75,14 @@ impl Picker {
         of.0[of.1].clone()
     }
 
-    /// The one that follows `url`, without a change to the one in use.
+    /// Returns the URL after `url`, without changing the one in use.
     pub fn after(&self, url: &Url) -> Url {
         let (urls, picked) = &*self.0.lock();
         let at = urls.iter().position(|u| u == url).map_or(*picked, |at| at + 1);
         urls[at % urls.len()].clone()
     }
 
-    /// The next one, if `url` is still the one in use.
+    /// Switches to the next URL if `url` is still the one in use.
     pub fn unreachable(&self, url: &Url) {
         let (urls, picked) = &mut *self.0.lock();
         if urls[*picked] == *url {
@@ -91,7 +91,7 @@ impl Picker {
     }
 
     pub fn update(&self, urls: Vec<Url>) {
-        assert!(!urls.is_empty(), "a peer has a URL");
+        assert!(!urls.is_empty(), "a peer must have at least one URL");
         *self.0.lock() = (urls, 0);
     }
 }

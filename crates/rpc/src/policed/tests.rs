@@ -1,4 +1,4 @@
-//! Every ping below stands for a sentence of grpc-go's `handlePing`. The clock stands still but for `advance`.
+//! Tests of the connection rules. The ping tests mirror grpc-go's `handlePing`. The clock is paused and moves only with `advance` or timers.
 
 use super::*;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex};
@@ -26,7 +26,7 @@ fn headers(stream: u32, end: bool) -> Vec<u8> {
     frame(1, 4 | u8::from(end), stream, 20)
 }
 
-/// Both ends of a connection.
+/// The client and server ends of an in-memory connection.
 struct Talk {
     client: DuplexStream,
     server: Policed<DuplexStream>,
@@ -45,7 +45,7 @@ impl Talk {
         Talk { client, server: Policed::new(server, Some(MIN_TIME), None) }
     }
 
-    /// The client sends, the server reads and flushes, as h2 does.
+    /// Sends `bytes` from the client. The server then reads and flushes, as h2 does.
     async fn hears(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.client.write_all(bytes).await?;
         let mut read = vec![0; bytes.len()];
@@ -74,7 +74,7 @@ impl Talk {
         }
     }
 
-    /// The client reads to the end.
+    /// Returns everything that the client receives until EOF.
     async fn rest(&mut self) -> Vec<u8> {
         let mut rest = Vec::new();
         self.client.read_to_end(&mut rest).await.unwrap();
@@ -87,10 +87,10 @@ async fn the_third_strike_is_the_end() {
     let mut talk = Talk::begin().await;
     talk.hears(&headers(7, true)).await.unwrap();
     talk.pings(3).await;
-    assert_eq!(talk.strikes(), 2, "the first ping comes after no other");
+    assert_eq!(talk.strikes(), 2, "the first ping is never a strike");
     talk.pings(1).await;
     assert_eq!(talk.rest().await, goaway(7));
-    // Nothing more is heard or said; what the client still sends is thrown away until it goes.
+    // After the GOAWAY, output is dropped, and input is discarded until the client disconnects.
     talk.client.write_all(&headers(9, true)).await.unwrap();
     talk.server.write_all(b"what h2 still had to say").await.unwrap();
     drop(talk.client);
@@ -120,7 +120,7 @@ async fn pings_at_the_allowed_pace_are_no_strikes() {
     for _ in 0..100 {
         talk.hears(&frame(6, 1, 0, 8)).await.unwrap();
     }
-    assert_eq!(talk.strikes(), 0, "answers to pings are not pings");
+    assert_eq!(talk.strikes(), 0, "ping acks must not count as strikes");
 }
 
 #[tokio::test(start_paused = true)]
@@ -167,7 +167,7 @@ async fn data_and_headers_from_the_server_forgive() {
     talk.says(&frame(8, 0, 0, 4)).await;
     talk.says(&frame(4, 1, 0, 0)).await;
     talk.pings(1).await;
-    assert_eq!(talk.rest().await, goaway(1), "other frames don't forgive");
+    assert_eq!(talk.rest().await, goaway(1), "other frame types must not reset the strikes");
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! The Go member: a process, its log, its command line.
+//! Runs a Go etcd member as a child process, with access to its log and to etcdctl.
 
 use crate::ours::Ours;
 use oxetcd_tests::process::free_port;
@@ -11,15 +11,15 @@ use std::sync::Arc;
 
 pub const TOKEN: &str = "oxetcd-peer-test";
 
-/// The reference programs.
+/// The directory with the reference Go etcd binaries.
 pub struct Reference(PathBuf);
 
 impl Reference {
-    /// The folder named by `OXETCD_REFERENCE`. Without it prints that the test is skipped.
+    /// Returns the directory named by `OXETCD_REFERENCE`. If that is unset, prints that the test is skipped and returns `None`.
     pub fn find() -> Option<Reference> {
         let root = std::env::var_os("OXETCD_REFERENCE");
         if root.is_none() {
-            // Not `println!`: of a test that passes nobody would see that.
+            // Write to stderr directly, because the test harness hides `println!` output of passing tests.
             drop(writeln!(std::io::stderr(), "SKIPPED: OXETCD_REFERENCE is not set"));
         }
         root.map(|root| Reference(root.into()))
@@ -27,7 +27,7 @@ impl Reference {
 
     fn program(&self, version: &str, name: &str) -> PathBuf {
         let path = self.0.join(version).join(name);
-        assert!(path.is_file(), "OXETCD_REFERENCE has no {}", path.display());
+        assert!(path.is_file(), "reference binary {} not found; check OXETCD_REFERENCE", path.display());
         path
     }
 }
@@ -42,7 +42,7 @@ pub struct Go {
 }
 
 impl Go {
-    /// Member `a` of a new cluster of two; `b` is at `other`.
+    /// Starts member `a` of a new two-member cluster. `other` is the peer URL of member `b`.
     pub fn start(reference: &Reference, version: &str, other: &str) -> Go {
         let [client_url, peer_url] = [(); 2].map(|()| format!("http://127.0.0.1:{}", free_port()));
         let name = format!("oxetcd-peer-{}-{version}", std::process::id());
@@ -77,7 +77,7 @@ impl Go {
         ours.ids(&self.peer_url).0
     }
 
-    /// Runs etcdctl; answers what it prints.
+    /// Runs etcdctl against this member and returns its stdout.
     pub fn ctl(&self, words: &[&str]) -> String {
         let output = Command::new(&self.ctl)
             .args(["--endpoints", &self.client_url, "--command-timeout=20s"])

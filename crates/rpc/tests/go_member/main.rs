@@ -1,7 +1,6 @@
-//! A cluster of one Go member and one that is played by our transport and our raft core: first the Go member leads, then
-//! ours. Needs `OXETCD_REFERENCE` (see CONTRIBUTING.md).
+//! Tests a cluster of one Go etcd member and one member built from oxetcd's transport and raft core. The Go member leads first, then transfers leadership. Requires `OXETCD_REFERENCE` (see CONTRIBUTING.md).
 //!
-//! It stands here and not in the crate of black-box tests, which knows processes only.
+//! This test is not in the black-box test crate, because that crate only runs whole processes.
 
 mod go;
 mod ours;
@@ -13,16 +12,16 @@ use std::time::{Duration, Instant};
 
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Waits until `done`.
+/// Polls until `done` returns true, and panics on timeout.
 fn until(what: &str, mut done: impl FnMut() -> bool) {
     let end = Instant::now() + PATIENCE;
     while !done() {
-        assert!(Instant::now() < end, "never: {what}");
+        assert!(Instant::now() < end, "timed out waiting until {what}");
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// Whether an entry with these bytes was applied here.
+/// Returns whether the Rust member has applied an entry that contains `needle`.
 fn applied(ours: &Ours, needle: &str) -> bool {
     let entries = ours.applied.lock();
     entries
@@ -37,34 +36,34 @@ fn followed_then_led(version: &str) {
     ours.start(&go.peer_url);
     until("the Go member serves", || go.log().contains("ready to serve client requests"));
 
-    // It leads; we vote and acknowledge, over its streams and ours.
+    // The Go member leads. The Rust member votes and acknowledges entries over streams.
     go.ctl(&["put", "followed", "value-1"]);
-    until("our copy of the put", || applied(&ours, "value-1"));
+    until("the Rust member applies the put", || applied(&ours, "value-1"));
     assert_eq!(go.ctl(&["get", "followed", "--print-value-only"]), "value-1\n");
     let big = "v".repeat(100_000);
     go.ctl(&["put", "big", &big]);
-    until("our copy of the big put", || applied(&ours, &big));
-    until("messages by stream", || ours.streamed(T::MsgApp) && ours.streamed(T::MsgHeartbeat));
+    until("the Rust member applies the large put", || applied(&ours, &big));
+    until("appends and heartbeats arrive on streams", || ours.streamed(T::MsgApp) && ours.streamed(T::MsgHeartbeat));
     assert!(ours.transport().active_since(go.id(&ours)).is_some());
 
-    // We lead; its proposals and reads come to us.
+    // The Rust member leads. The Go member forwards proposals and reads to it.
     go.ctl(&["move-leader", &format!("{:x}", ours.id(&go.peer_url))]);
-    until("our leadership", || ours.leads());
+    until("the Rust member is the leader", || ours.leads());
     for n in 0..50 {
         go.ctl(&["put", &format!("led-{n}"), &format!("value-led-{n}")]);
     }
-    until("our copy of what we led", || applied(&ours, "value-led-49"));
+    until("the Rust leader applies the last put", || applied(&ours, "value-led-49"));
     assert_eq!(go.ctl(&["get", "led-", "--prefix", "--print-value-only"]).lines().count(), 50);
-    until("forwarded proposals and reads", || ours.streamed(T::MsgProp) && ours.streamed(T::MsgReadIndex));
+    until("forwarded proposals and reads arrive on streams", || ours.streamed(T::MsgProp) && ours.streamed(T::MsgReadIndex));
 
-    // It asks for our version and members too. Nothing that we sent or answered hurt it.
+    // The Go member also queries the Rust member's version and member list. Check that no exchange caused an error.
     let log = go.log();
     for bad in [r#""level":"panic""#, r#""level":"fatal""#, "permanently removed", "request sent was ignored"] {
         assert!(!log.contains(bad), "{bad} in the log of the Go member:\n{log}");
     }
     assert!(!ours.was_removed());
     println!(
-        "Go {version}: {} entries applied here, {} bytes from it",
+        "Go etcd {version}: the Rust member applied {} entries and received {} bytes",
         ours.applied.lock().len(),
         ours.received_bytes()
     );

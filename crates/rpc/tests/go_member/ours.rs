@@ -1,5 +1,4 @@
-//! Our member: the transport, a raft core and a thread that drives it. It keeps all in memory and applies nothing but
-//! conf changes.
+//! A minimal in-memory member: the peer transport, a raft core and a driver thread. It applies only configuration changes.
 
 use crate::go::TOKEN;
 use api::raft::{ConfChange, Entry, EntryKind, HardState, Message, MessageType, Snapshot};
@@ -17,7 +16,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 const TICK: Duration = Duration::from_millis(100);
-/// Ticks without a leader before we stand for election: not in this test.
+/// Election timeout in ticks. It is long enough that this member never campaigns on its own during the test.
 const ELECTION: usize = 10_000;
 const INBOX: usize = 4096;
 
@@ -39,7 +38,7 @@ fn first_eight(digest: impl AsRef<[u8]>) -> u64 {
     u64::from_be_bytes(digest.as_ref()[..8].try_into().unwrap())
 }
 
-/// etcd's ids: of a member by its URL and the token, of the cluster by its members.
+/// Derives a member ID from its peer URL and the cluster token, as Go etcd does.
 fn member_id(url: &str) -> u64 {
     first_eight(Sha1::digest(format!("{url}{TOKEN}")))
 }
@@ -58,7 +57,7 @@ impl Ours {
         format!("http://{}", self.listener.local_addr().unwrap())
     }
 
-    /// Of the other member, of ours.
+    /// Returns the ID of the member at `other` and the ID of this member.
     pub fn ids(&self, other: &str) -> (u64, u64) {
         (member_id(other), member_id(&self.url()))
     }
@@ -111,7 +110,7 @@ impl Ours {
         self.leads.load(Ordering::Relaxed)
     }
 
-    /// Whether a message of this kind came by a stream.
+    /// Returns whether a message of this type has arrived on a stream.
     pub fn streamed(&self, kind: MessageType) -> bool {
         self.member().streamed.lock().contains(&(kind as i32))
     }
@@ -137,7 +136,7 @@ fn info(id: u64, url: &str, name: &str) -> MemberInfo {
     MemberInfo { id, peer_urls: vec![url.to_owned()], name: name.to_owned(), ..MemberInfo::default() }
 }
 
-/// The log that every member of a new cluster begins with: one conf change each, in order of the ids, committed.
+/// Creates a raft node with the initial log of a new cluster: one committed configuration change per member, ordered by ID.
 fn bootstrap(id: u64, members: &[(u64, String, &str)]) -> RawNode {
     let entries: Vec<Entry> = (1..)
         .zip(members)
@@ -195,7 +194,7 @@ impl Driver {
 
     fn ready(&mut self) {
         let ready = self.node.ready();
-        assert_eq!(ready.snapshot, None, "nobody needs a snapshot here");
+        assert_eq!(ready.snapshot, None, "unexpected raft snapshot");
         self.node.storage_mut().append(&ready.entries);
         self.transport.send(ready.messages);
         for entry in &ready.committed_entries {
@@ -285,6 +284,6 @@ impl Local for Member {
     }
 
     fn receive_image(&self, _: &Message) -> io::Result<Box<dyn ImageSink>> {
-        Err(io::Error::other("no snapshots here"))
+        Err(io::Error::other("this test member does not accept snapshots"))
     }
 }

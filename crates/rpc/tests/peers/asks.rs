@@ -1,4 +1,4 @@
-//! What a member asks outside of raft, answered by another transport.
+//! Tests the client for non-raft peer requests against a real transport.
 
 use crate::node::{CLUSTER, Node, PATIENCE, config};
 use crate::raw::ask;
@@ -71,7 +71,7 @@ async fn leases_are_answered_by_etcd_s_table() {
     let text = "lease: unknown error(not a primary lessor\n)".to_owned();
     assert_eq!(rpc::peer::renew_lease(&asker, &url, 2).await, Err(Unanswered::Failed(text.clone())));
     let late = E::TimeoutWaitAppliedIndex.to_string();
-    assert_eq!(rpc::peer::renew_lease(&asker, &url, 3).await, Err(Unanswered::Failed(late)), "to be asked again");
+    assert_eq!(rpc::peer::renew_lease(&asker, &url, 3).await, Err(Unanswered::Failed(late)), "the error must be retryable");
     let info = rpc::peer::lease_time_to_live(&asker, &url, 7, true).await.unwrap();
     assert_eq!((info.ttl, info.granted_ttl, info.keys.len()), (7, 14, 2));
     assert_eq!(rpc::peer::lease_time_to_live(&asker, &url, 2, false).await, Err(Unanswered::Failed(text)));
@@ -81,7 +81,7 @@ async fn leases_are_answered_by_etcd_s_table() {
     assert_eq!((answer.status, answer.text()), (413, "request body too large\n"));
 }
 
-/// Counts connections.
+/// A connector that counts the connections it opens.
 struct Counting(Arc<dyn Connector>, Arc<AtomicUsize>);
 
 impl Connector for Counting {
@@ -100,9 +100,9 @@ async fn questions_share_connections() {
     for _ in 0..20 {
         assert_eq!(rpc::peer::renew_lease(&asker.clone(), &url, 5).await, Ok(50));
     }
-    // The machine may stand still for longer than a connection is kept.
+    // Allow a few reconnects, because a loaded machine may stall for longer than the idle timeout.
     let dialled = dialled.load(Ordering::Relaxed);
-    assert!(dialled < 5, "{dialled} connections for 20 questions");
+    assert!(dialled < 5, "{dialled} connections were opened for 20 requests");
 }
 
 #[tokio::test]

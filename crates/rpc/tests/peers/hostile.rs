@@ -1,4 +1,4 @@
-//! Peers that send nonsense.
+//! Tests with peers that send malformed data.
 
 use crate::node::{Node, Told, cluster, streams_stand};
 use crate::raw;
@@ -8,7 +8,7 @@ use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Answers every stream with `body` and everything else with nonsense; counts streams.
+/// Starts a peer that sends `body` on every stream and invalid JSON for other requests. Returns its URL and a count of the streams opened.
 fn liar(body: &'static [u8]) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -50,9 +50,9 @@ fn streams_of_nonsense_are_closed_and_dialled_again() {
         node.transport.add_peer(id, std::slice::from_ref(url)).unwrap();
     }
     let all_again = || liars.iter().all(|(_, streams)| streams.load(Ordering::Relaxed) > 3).then_some(());
-    // Something is told, so that the wait looks.
+    // Keep generating events, because the condition is only checked for each new event.
     node.member
-        .wait_with("second dials", &mut |_| all_again(), || node.transport.send(vec![node.message(T::MsgSnap, 10, 1)]));
+        .wait_with("redials of all streams", &mut |_| all_again(), || node.transport.send(vec![node.message(T::MsgSnap, 10, 1)]));
     assert!(!node.member.told().iter().any(|told| matches!(told, Told::Received(_) | Told::WasRemoved)));
 }
 
@@ -86,7 +86,7 @@ fn claims_of_remotes_are_limited() {
         assert_eq!(answer.status, 204);
     }
     node.transport.send((100..300).map(|to| node.message(T::MsgHeartbeat, to, 1)).collect());
-    // The first 64 were remembered and are tried.
+    // Only the first 64 senders became remotes, so only those are dialed and reported unreachable.
     let mut reported = std::collections::BTreeSet::new();
     node.member.wait("64 reports", |told| {
         if let Told::Unreachable(id) = told {

@@ -1,5 +1,4 @@
-//! Transports that talk to one another on loopback, and to peers that behave badly. Every wait is for something that
-//! happens; ports are the system's choice.
+//! Tests the peer transport over loopback, against other transports and against misbehaving peers. The tests wait for events instead of sleeping, and use OS-assigned ports.
 
 mod asks;
 mod hostile;

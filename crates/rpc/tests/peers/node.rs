@@ -1,4 +1,4 @@
-//! A member as far as its transport can tell: it writes down what it is told.
+//! A fake member that records the calls from its transport.
 
 use api::raft::{Message, MessageType};
 use parking_lot::{Condvar, Mutex};
@@ -14,16 +14,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
-/// How long anything may take before a test gives up.
+/// Timeout for every wait in these tests.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 pub const CLUSTER: u64 = 0xc1;
 
-/// What a member was told, in order.
+/// A recorded call from the transport to the member.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Told {
-    /// By a stream.
+    /// A message received on a stream.
     Received(Message),
-    /// By POST.
+    /// A message received by POST.
     Processed(Message),
     Unreachable(u64),
     Snapshot(u64, bool),
@@ -32,15 +32,15 @@ pub enum Told {
     Abandoned,
 }
 
-/// The member behind a transport.
+/// The fake member to which a transport delivers messages and reports.
 pub struct Member {
     identity: Identity,
     told: Mutex<Vec<Told>>,
     more: Condvar,
     pub removed: Mutex<BTreeSet<u64>>,
-    /// Refuses what raft gets by POST.
+    /// If set, raft messages received by POST are rejected.
     pub refuses: AtomicBool,
-    /// Fails to store images.
+    /// If set, writing a database snapshot fails.
     pub disk_full: AtomicBool,
 }
 
@@ -50,12 +50,12 @@ impl Member {
         self.more.notify_all();
     }
 
-    /// The first that `wanted` takes, of all so far and to come.
+    /// Waits for the first past or future event for which `matcher` returns `Some`, and returns that value.
     pub fn wait<T>(&self, what: &str, mut wanted: impl FnMut(&Told) -> Option<T>) -> T {
         self.wait_with(what, &mut wanted, || ())
     }
 
-    /// … while doing something every few milliseconds.
+    /// Waits for a matching event like `wait`, and calls `act` every few milliseconds meanwhile.
     pub fn wait_with<T>(&self, what: &str, wanted: &mut dyn FnMut(&Told) -> Option<T>, act: impl Fn()) -> T {
         let end = Instant::now() + PATIENCE;
         let mut seen = 0;
@@ -71,7 +71,7 @@ impl Member {
                 }
             }
             seen = told.len();
-            assert!(Instant::now() < end, "no {what}; told: {told:?}");
+            assert!(Instant::now() < end, "timed out waiting for {what}; recorded events: {told:?}");
         }
     }
 
@@ -186,11 +186,11 @@ impl Local for Member {
     }
 
     fn receive_image(&self, _: &Message) -> io::Result<Box<dyn ImageSink>> {
-        unreachable!("`Shared` opens sinks")
+        unreachable!("snapshot sinks are opened by the `Shared` wrapper")
     }
 }
 
-/// A member with a way to hand its sinks a reference to it.
+/// Wraps a member so that its snapshot sinks can hold a reference to it.
 struct Shared(Arc<Member>);
 
 macro_rules! forwarded {
@@ -248,7 +248,7 @@ impl ImageSink for Sink {
     }
 }
 
-/// A member and its transport, which listens.
+/// A fake member with a listening transport.
 pub struct Node {
     pub id: u64,
     pub member: Arc<Member>,
@@ -269,7 +269,7 @@ impl Node {
         Node::made(id, cluster, listener, config())
     }
 
-    /// One whose connections wait so long.
+    /// Starts a node with custom I/O timeouts.
     pub fn waiting(id: u64, timeouts: Timeouts) -> Node {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         Node::made(id, CLUSTER, listener, Config { timeouts, ..config() })
@@ -322,7 +322,7 @@ pub fn config() -> Config {
     }
 }
 
-/// Nodes that all know one another.
+/// Starts one node per ID and makes them all peers of each other.
 pub fn cluster(ids: &[u64]) -> Vec<Node> {
     let nodes: Vec<Node> = ids.iter().map(|id| Node::start(*id)).collect();
     for one in &nodes {
@@ -331,11 +331,11 @@ pub fn cluster(ids: &[u64]) -> Vec<Node> {
     nodes
 }
 
-/// Sends messages of one kind until one arrives by a stream: then the stream stands.
+/// Waits until a stream is established, by sending messages of type `kind` until one arrives on a stream.
 pub fn streams_stand(from: &Node, to: &Node, kind: MessageType) {
     let mut by_stream = |told: &Told| match told {
         Told::Received(m) if m.kind == kind && m.from == from.id => Some(()),
         _ => None,
     };
-    to.member.wait_with("message by stream", &mut by_stream, || from.send(from.message(kind, to.id, 1)));
+    to.member.wait_with("a message on a stream", &mut by_stream, || from.send(from.message(kind, to.id, 1)));
 }

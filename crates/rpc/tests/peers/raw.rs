@@ -1,10 +1,10 @@
-//! HTTP by hand: what is on the wire, to the letter.
+//! A raw HTTP client for checking the exact bytes on the wire.
 
 use crate::node::{CLUSTER, Node, PATIENCE};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-/// The headers of a peer, and further lines.
+/// Returns the standard request headers of peer `from`, followed by the lines in `more`.
 pub fn headers(from: u64, more: &str) -> String {
     format!(
         "Host: x\r\nX-Server-From: {from:x}\r\nX-Server-Version: 3.7.5\r\nX-Min-Cluster-Version: 3.0.0\r\n\
@@ -18,7 +18,7 @@ pub fn connect(node: &Node) -> TcpStream {
     stream
 }
 
-/// An answer: head without the date, and body.
+/// An HTTP response: its status, raw head and body.
 #[derive(Debug)]
 pub struct Answer {
     pub status: u16,
@@ -36,18 +36,18 @@ impl Answer {
     }
 }
 
-/// Reads up to the empty line.
+/// Reads an HTTP head, including the empty line that ends it.
 pub fn read_head(stream: &mut TcpStream) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
-        assert_eq!(stream.read(&mut byte).unwrap(), 1, "cut head: {}", String::from_utf8_lossy(&head));
+        assert_eq!(stream.read(&mut byte).unwrap(), 1, "connection closed in the middle of the HTTP head: {}", String::from_utf8_lossy(&head));
         head.push(byte[0]);
     }
     String::from_utf8(head).unwrap()
 }
 
-/// `request` is the request line, `headers` end with line ends.
+/// Sends a request and reads the response. `request` is the method and path. Each line of `headers` must end with CRLF.
 pub fn ask(node: &Node, request: &str, headers: &str, body: &[u8]) -> Answer {
     let mut stream = connect(node);
     let length = if body.is_empty() { String::new() } else { format!("Content-Length: {}\r\n", body.len()) };
@@ -66,7 +66,7 @@ pub fn answer(stream: &mut TcpStream) -> Answer {
     answer
 }
 
-/// Opens a stream as peer `from` and reads the head.
+/// Opens a stream as peer `from` and reads the response head.
 pub fn open_stream(node: &Node, from: u64, kind: &str) -> (TcpStream, String) {
     let mut stream = connect(node);
     let headers = headers(from, &format!("X-Raft-To: {:x}\r\n", node.id));
@@ -75,12 +75,12 @@ pub fn open_stream(node: &Node, from: u64, kind: &str) -> (TcpStream, String) {
     (stream, head)
 }
 
-/// The next chunk of a chunked body; `None` at its end.
+/// Reads the next chunk of a chunked body. Returns `None` at its end.
 pub fn read_chunk(stream: &mut TcpStream) -> Option<Vec<u8>> {
     let mut line = Vec::new();
     while !line.ends_with(b"\r\n") {
         let mut byte = [0];
-        // The process may be stopped and go on: `read` alone does not hide that.
+        // Retry on EINTR, which `read` returns if the process is stopped and resumed.
         match stream.read(&mut byte) {
             Ok(0) => return None,
             Ok(_) => line.push(byte[0]),

@@ -1,4 +1,4 @@
-//! What is refused, with which status and words: Go members compare them, and die of 403 and 410.
+//! Tests the statuses and messages of rejected peer requests. Go etcd members compare the messages, and exit on 403 and 410.
 
 use crate::node::{CLUSTER, Node, Told, streams_stand};
 use crate::raw::{self, ask, headers};
@@ -125,7 +125,7 @@ fn snapshots_are_refused_in_etcd_s_words() {
     assert_eq!((answer.status, answer.text()), (400, "failed to decode raft message (EOF)\n"));
 }
 
-/// etcd's handlers panic, which closes the connection without an answer.
+/// Go etcd's handlers panic on these headers, which closes the connection without a response.
 #[test]
 fn nonsense_in_headers_closes_the_connection() {
     let node = Node::start(1);
@@ -146,7 +146,7 @@ fn a_member_that_was_removed_is_told_by_streams_and_posts() {
         let (a, b) = (Node::start(1), Node::start(2));
         b.member.removed.lock().insert(1);
         if by_post {
-            // A stream would tell first: the message comes from another removed member.
+            // Send as a different removed member. Otherwise, the stream would detect the removal before the POST does.
             b.member.removed.lock().clear();
             b.member.removed.lock().insert(3);
             a.knows(&b);
@@ -155,20 +155,20 @@ fn a_member_that_was_removed_is_told_by_streams_and_posts() {
             a.knows(&b);
         }
         a.member.wait_for(&Told::WasRemoved);
-        // Said once, and nothing reached the other's raft.
+        // The removal is reported once, and no message reaches the other member's raft.
         assert_eq!(a.member.told().iter().filter(|t| **t == Told::WasRemoved).count(), 1);
         assert_eq!(b.member.told(), []);
     }
 }
 
-/// A member that was down does not know who has a removed one's address by now.
+/// A member that was down may still send to a removed member's address, which a new member now uses.
 #[test]
 fn who_writes_to_a_removed_members_successor_does_not_take_itself_for_removed() {
     let (a, b) = (Node::start(1), Node::start(2));
     a.knows(&b);
     let mut unreachable = |told: &Told| (*told == Told::Unreachable(3)).then_some(());
     a.transport.add_peer(3, &b.urls()).unwrap();
-    a.member.wait_with("report", &mut unreachable, || a.send(a.message(T::MsgHeartbeat, 3, 1)));
+    a.member.wait_with("an unreachable report", &mut unreachable, || a.send(a.message(T::MsgHeartbeat, 3, 1)));
     assert!(!a.member.told().contains(&Told::WasRemoved));
     assert_eq!(b.member.told(), []);
 }
@@ -179,7 +179,7 @@ fn members_of_different_clusters_do_not_mix() {
     a.knows(&b);
     b.knows(&a);
     let mut unreachable = |told: &Told| (*told == Told::Unreachable(2)).then_some(());
-    a.member.wait_with("report", &mut unreachable, || a.send(a.message(T::MsgHeartbeat, 2, 1)));
+    a.member.wait_with("an unreachable report", &mut unreachable, || a.send(a.message(T::MsgHeartbeat, 2, 1)));
     assert_eq!(a.transport.active_since(2), None);
     assert!(!a.member.told().contains(&Told::WasRemoved));
     assert_eq!(b.member.told(), []);

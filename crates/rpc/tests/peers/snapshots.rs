@@ -1,4 +1,4 @@
-//! Database images from member to member.
+//! Tests of database snapshot transfers between members.
 
 use crate::node::{Node, PATIENCE, Told};
 use crate::raw;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
-/// Bytes that no two pieces share.
+/// A database snapshot with pseudorandom content, so that no two chunks are equal.
 struct Made {
     bytes: Vec<u8>,
     damaged: AtomicBool,
@@ -61,7 +61,7 @@ fn an_image_of_20_mib_arrives_whole_before_its_message() {
     a.transport.send_snapshot(message(1, 2, 42), image.clone());
     assert_eq!(a.member.wait("report", snapshot_of), (2, true));
     let told = b.member.told();
-    let [Told::Image(arrived), Told::Processed(m)] = &told[..] else { panic!("{} things told", told.len()) };
+    let [Told::Image(arrived), Told::Processed(m)] = &told[..] else { panic!("expected a snapshot and a message, got {} events", told.len()) };
     assert_eq!(Sha256::digest(arrived), Sha256::digest(&image.bytes));
     assert_eq!(*m, message(1, 2, 42));
     let sender = a.transport.metrics().into_iter().find(|m| m.id == 2).unwrap();
@@ -70,7 +70,7 @@ fn an_image_of_20_mib_arrives_whole_before_its_message() {
     let receiver = b.transport.metrics().into_iter().find(|m| m.id == 1).unwrap();
     assert_eq!((receiver.snapshot_received, receiver.snapshot_receiving), (1, 0));
     assert!(receiver.received_bytes > 20 << 20);
-    // Nobody holds it any more: the sender has let go.
+    // The sender must release the database snapshot after the transfer.
     a.member.wait_with("release", &mut |_| (Arc::strong_count(&image) == 1).then_some(()), || ());
 }
 
@@ -93,7 +93,7 @@ fn an_image_that_cannot_be_stored_is_a_failure() {
 fn an_image_that_cannot_be_read_is_cut_and_abandoned() {
     let (a, b) = (Node::start(1), Node::start(2));
     a.knows(&b);
-    // Its first half is more than the sender's buffers hold: some of it has left when the read fails.
+    // The readable first half exceeds the sender's buffers, so some data has been sent when the read fails.
     let image = Made::new(20 << 20);
     image.damaged.store(true, Ordering::Relaxed);
     a.transport.send_snapshot(message(1, 2, 42), image);
@@ -124,7 +124,7 @@ fn the_bytes_of_a_snapshot_are_etcd_s() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     node.transport.add_peer(2, &[format!("http://{}", listener.local_addr().unwrap())]).unwrap();
     node.transport.send_snapshot(message(1, 2, 42), Made::new(1000));
-    // Readers and probes connect too.
+    // Skip the connections of stream readers and probes.
     let (mut stream, head) = loop {
         let (mut stream, _) = listener.accept().unwrap();
         let head = raw::read_head(&mut stream);
@@ -162,7 +162,7 @@ fn one_image_at_a_time_goes_to_a_peer() {
     node.transport.send_snapshot(message(1, 2, 43), Made::new(1 << 20));
     assert_eq!(node.member.wait("report", snapshot_of), (2, false));
     assert!(!node.member.told().contains(&Told::Unreachable(2)));
-    // The first one goes on, until its peer closes the connection.
+    // The first transfer continues until the peer closes the connection.
     node.member.forget();
     let posted = loop {
         let (mut stream, _) = listener.accept().unwrap();
@@ -187,20 +187,20 @@ fn an_image_of_an_earlier_term_gives_way() {
             break stream;
         }
     };
-    // More than buffers hold: it is on its way until somebody reads it.
+    // This exceeds the socket buffers, so the transfer stays in progress until it is read.
     let image = Made::new(20 << 20);
     node.transport.send_snapshot(message(1, 2, 42), image.clone());
     let mut first = posted();
     node.transport.send_snapshot(Message { term: 6, ..message(1, 2, 42) }, Made::new(1000));
-    assert_eq!(node.member.told().iter().find_map(snapshot_of), None, "it is not refused");
+    assert_eq!(node.member.told().iter().find_map(snapshot_of), None, "a snapshot of a later term must not be rejected");
     let mut second = posted();
-    // It ends in the middle, and nobody holds its image any more.
+    // The first transfer is truncated, and its database snapshot is released.
     let mut bytes = Vec::new();
     drop(first.read_to_end(&mut bytes));
     assert!(!bytes.ends_with(b"\r\n0\r\n\r\n"), "{} bytes", bytes.len());
     let end = Instant::now() + PATIENCE;
     while Arc::strong_count(&image) > 1 {
-        assert!(Instant::now() < end, "somebody holds the first image");
+        assert!(Instant::now() < end, "the first database snapshot was not released");
         std::thread::yield_now();
     }
     while raw::read_chunk(&mut second).is_some() {}
@@ -212,7 +212,7 @@ fn an_image_of_an_earlier_term_gives_way() {
 #[test]
 fn a_removed_member_that_sends_an_image_is_told() {
     let (a, b) = (Node::start(1), Node::start(2));
-    // Streams must not tell first.
+    // Send as a different removed member, so that the streams do not detect the removal first.
     b.member.removed.lock().insert(3);
     a.knows(&b);
     a.transport.send_snapshot(message(3, 2, 42), Made::new(10));

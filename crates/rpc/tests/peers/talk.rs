@@ -1,4 +1,4 @@
-//! Messages between transports: every way, reconnection, replacement, full queues.
+//! Tests of message delivery between transports: routing, reconnection, stream replacement and full queues.
 
 use crate::node::{CLUSTER, Node, Told, cluster, streams_stand};
 use crate::raw;
@@ -11,13 +11,13 @@ use std::time::Instant;
 #[test]
 fn messages_go_by_post_until_the_streams_stand() {
     let (a, b) = (Node::start(0xa), Node::start(0xb));
-    // B doesn't know A: no streams. A's messages are posted, and B answers where A says it listens.
+    // B does not know A, so there are no streams. A posts its messages, and B replies to A's advertised URL.
     a.knows(&b);
     a.send(a.message(T::MsgApp, 0xb, 7));
     b.member.wait_for(&Told::Processed(a.message(T::MsgApp, 0xb, 7)));
     b.send(b.message(T::MsgAppResp, 0xa, 7));
     a.member.wait_for(&Told::Processed(b.message(T::MsgAppResp, 0xa, 7)));
-    // A remote is never active, whatever reaches it.
+    // A remote is never reported as active, even after a successful send.
     assert_eq!(b.transport.active_since(0xa), None);
 
     b.knows(&a);
@@ -55,7 +55,7 @@ fn what_a_message_holds_arrives() {
     let mut arrived = Vec::new();
     nodes[1].member.wait("all appends", |told| {
         match told {
-            // Not what still arrives of the messages that waited for the streams: their index is 1.
+            // Ignore late messages from `wait_for_stream`, which have index 1.
             Told::Received(m) if m.kind == T::MsgApp && m.index >= 10 => arrived.push(m.clone()),
             _ => {}
         }
@@ -98,9 +98,9 @@ fn a_member_that_restarts_is_found_again() {
     streams_stand(&b, &a, T::MsgHeartbeat);
     let address = b.address;
     drop(b);
-    // What is sent meanwhile is reported.
+    // Sending to the stopped peer reports it as unreachable.
     let mut unreachable = |told: &Told| (*told == Told::Unreachable(2)).then_some(());
-    a.member.wait_with("report", &mut unreachable, || a.send(a.message(T::MsgHeartbeat, 2, 1)));
+    a.member.wait_with("an unreachable report", &mut unreachable, || a.send(a.message(T::MsgHeartbeat, 2, 1)));
 
     let b = Node::on(2, CLUSTER, TcpListener::bind(address).unwrap());
     b.knows(&a);
@@ -129,7 +129,7 @@ fn a_member_that_moved_is_found_at_its_new_url() {
 #[test]
 fn of_several_urls_one_that_works_is_found() {
     let (a, b) = (Node::start(1), Node::start(2));
-    // Port 1: nobody listens there.
+    // Port 1 is closed, so the first URL fails.
     let urls = [vec!["http://127.0.0.1:1".to_owned()], b.urls()].concat();
     a.transport.add_peer(2, &urls).unwrap();
     b.knows(&a);
@@ -148,10 +148,10 @@ fn a_removed_peer_gets_and_says_nothing_more() {
     assert_eq!(a.transport.active_since(2), None);
     b.member.forget();
     a.send(a.message(T::MsgApp, 2, 99));
-    // B's stream ends, and it finds nobody who knows it: 404, which harms nobody.
+    // B's stream ends. Reopening it returns 404 because A no longer knows B, which is not fatal for B.
     let (_, head) = raw::open_stream(a, 2, "message");
     assert!(head.starts_with("HTTP/1.1 404"), "{head}");
-    // A comes back.
+    // Add B as a peer of A again.
     a.knows(b);
     streams_stand(a, b, T::MsgApp);
     assert!(!b.member.told().contains(&Told::Received(a.message(T::MsgApp, 2, 99))));
@@ -178,7 +178,7 @@ fn what_was_sent_to_a_peer_before_its_removal_arrives() {
 #[test]
 fn a_stream_begins_at_once_and_is_never_silent() {
     let node = Node::start(1);
-    // A peer whose own listener is closed: all goes by the stream that it opened.
+    // The peer's own port is closed, so only the stream that it opens can reach it.
     node.transport.add_peer(2, &["http://127.0.0.1:9".to_owned()]).unwrap();
     for (kind, beat) in [("msgapp", &[0][..]), ("message", &[0, 0, 0, 0, 0, 0, 0, 2, 8, 8])] {
         let (mut stream, head) = raw::open_stream(&node, 2, kind);
@@ -190,7 +190,7 @@ fn a_stream_begins_at_once_and_is_never_silent() {
         for _ in 0..4 {
             assert_eq!(raw::read_chunk(&mut stream).unwrap(), beat);
         }
-        // Longer than the 5 s after which a connection without a turn would be closed, and each sooner than that.
+        // The stream outlives the 5 s read timeout, and heartbeats arrive less than 5 s apart.
         let took = begin.elapsed().as_millis();
         assert!((6000..20_000).contains(&took), "{took} ms");
     }
@@ -209,7 +209,7 @@ fn a_msgapp_stream_has_the_frames_of_msgappv2() {
     node.send(Message { commit: 7, ..node.message(T::MsgApp, 2, 7) });
     let commit_only = [&[1, 0, 0, 0, 0, 0, 0, 0, 0][..], &7u64.to_be_bytes()].concat();
     assert_eq!(raw::read_chunk(&mut stream).unwrap(), commit_only);
-    // Another connection begins anew.
+    // A new connection starts with a full message again.
     let (mut again, _) = raw::open_stream(&node, 2, "msgapp");
     node.send(node.message(T::MsgApp, 2, 7));
     assert_eq!(raw::read_chunk(&mut again).unwrap()[0], 2);
@@ -221,7 +221,7 @@ fn a_second_stream_ends_the_first() {
     node.transport.add_peer(2, &["http://127.0.0.1:9".to_owned()]).unwrap();
     let (mut first, _) = raw::open_stream(&node, 2, "message");
     let (mut second, _) = raw::open_stream(&node, 2, "message");
-    // Its end, perhaps after a heartbeat.
+    // Read the first stream to its end, skipping any heartbeats.
     while raw::read_chunk(&mut first).is_some() {}
     node.send(node.message(T::MsgHeartbeat, 2, 0));
     assert!(raw::read_chunk(&mut second).is_some());
@@ -230,7 +230,7 @@ fn a_second_stream_ends_the_first() {
 #[test]
 fn a_full_pipeline_drops_and_reports() {
     let node = Node::start(1);
-    // Connects, never answers.
+    // This peer accepts connections but never responds.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     node.transport.add_peer(2, &[format!("http://{}", silent.local_addr().unwrap())]).unwrap();
     let mut reported = |told: &Told| (*told == Told::Unreachable(2)).then_some(());
@@ -259,7 +259,7 @@ fn a_reader_that_stalls_costs_messages_and_then_its_stream() {
     let message = Message { context: vec![7; 64 << 10].into(), ..node.message(T::MsgHeartbeat, 2, 1) };
     let send = || node.transport.send(vec![message.clone(); 500]);
     node.member.wait_with("report", &mut |told| (*told == Told::Unreachable(2)).then_some(()), send);
-    // While the stream stands nothing is posted. 5 s without progress end it.
+    // The pipeline is unused while the stream is attached. The stream closes after 5 s without progress.
     assert!(!posted.load(Ordering::Relaxed));
     node.member.wait_with("POST", &mut |_| posted.load(Ordering::Relaxed).then_some(()), send);
     drop(stalled);

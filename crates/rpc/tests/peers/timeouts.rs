@@ -1,4 +1,4 @@
-//! How long connections between members wait, and where they come from.
+//! Tests of the I/O timeouts and the source address of peer connections.
 
 use crate::node::{Node, PATIENCE};
 use rpc::peer::{Connector, Dial, Timeouts, Transport, Url};
@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 const HOUR: Duration = Duration::from_secs(3600);
 const SHORT: Duration = Duration::from_millis(100);
 
-/// A connection whose other end stays: it says nothing, or it asks and takes no answer. Tells when it is given up.
+/// A connection whose peer stays connected, but either sends nothing or sends a request and never reads the response. Dropping it closes a channel that the test observes.
 struct Stuck {
     said: &'static [u8],
     takes: bool,
@@ -50,7 +50,7 @@ fn serve(transport: &Transport, said: &'static [u8]) -> Receiver<()> {
     gone
 }
 
-/// One waits for an hour where the other is given up: each setting counts, for what it is for.
+/// Compares a one-hour timeout with a short one, to check that the read and write timeouts each apply only to their own direction.
 #[test]
 fn connections_of_peers_wait_as_long_as_the_settings_say() {
     let request = b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n";
@@ -62,8 +62,8 @@ fn connections_of_peers_wait_as_long_as_the_settings_say() {
         let stays = serve(&patient.transport, said);
         let goes = serve(&impatient.transport, said);
         let told = goes.recv_timeout(PATIENCE);
-        assert_eq!(told, Err(std::sync::mpsc::RecvTimeoutError::Disconnected), "it is given up");
-        assert_eq!(stays.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty), "it is waited for");
+        assert_eq!(told, Err(std::sync::mpsc::RecvTimeoutError::Disconnected), "the connection with the short timeout must be closed");
+        assert_eq!(stays.try_recv(), Err(std::sync::mpsc::TryRecvError::Empty), "the connection with the long timeout must stay open");
     }
 }
 
@@ -80,5 +80,5 @@ async fn connections_to_peers_come_from_the_address_that_was_asked_for() {
     }
     let live = tls::Live::open(tls::Settings::default()).unwrap();
     let refused = Dial::new(live, Some(IpAddr::from([192, 0, 2, 1]))).connect(&url).await;
-    assert!(refused.is_err(), "it is not an address of this host");
+    assert!(refused.is_err(), "binding to a non-local address must fail");
 }

@@ -1,4 +1,4 @@
-//! Admission: what a request must satisfy before it is proposed or read (reference/errors.md section 2, rules 7–9).
+//! Admission control: the checks that a request must pass before it is proposed or served as a read.
 
 use super::{Internal, Member, Output, Reading, Waiter, request_timeout_ms};
 use crate::{Request, Response, Who, access};
@@ -7,19 +7,18 @@ use bytes::Bytes;
 use store::auth::Claim;
 use store::validate;
 
-/// Committed but not applied entries beyond which proposals are refused (etcd `maxGapBetweenApplyAndCommitIndex`).
+/// Maximum number of committed but unapplied entries before proposals are rejected (etcd `maxGapBetweenApplyAndCommitIndex`).
 pub const APPLY_GAP_MAX: u64 = 5000;
-/// … and beyond which clients' revocations are, where they have priority (etcd `maxPriorityGap`).
+/// Maximum number of committed but unapplied entries before prioritized lease revocations are rejected (etcd `maxPriorityGap`).
 const APPLY_GAP_PRIORITY_MAX: u64 = 10_000;
 
 impl<T> Member<T> {
-    /// Takes a request of the member's own. Its answer leaves as an [`Output`] with the ticket.
+    /// Submits a request with the member's own root permissions. The response is delivered as an [`Output`] that carries `responder`.
     pub fn call(&mut self, now_ms: u64, ticket: T, request: Request) {
         self.call_as(now_ms, ticket, &Who::Member, request);
     }
 
-    /// Takes a request. Its answer leaves as an [`Output`] with the ticket; of a database snapshot an
-    /// [`Output::Snapshot`], once the page store is up to date.
+    /// Submits a request on behalf of `principal`. The response is delivered as an [`Output`] that carries `responder`. A Snapshot request yields [`Output::Snapshot`] once the backend is flushed.
     pub fn call_as(&mut self, now_ms: u64, ticket: T, who: &Who, request: Request) {
         self.now_ms = self.now_ms.max(now_ms);
         if self.stopping {
@@ -84,14 +83,14 @@ impl<T> Member<T> {
                 self.change_membership(ticket, who, request)
             }
             Request::AssignToken(r) => self.propose(ticket, &Who::Stranger, |q| q.authenticate = Some(r)),
-            Request::Authenticate(_) => Err((ticket, api::Error::Other("a password came to the log's door".into()))),
+            Request::Authenticate(_) => Err((ticket, api::Error::Other("internal error: Authenticate must be handled before it reaches raft".into()))),
             other => self.admit_auth(ticket, who, other),
         }
     }
 
-    /// Users and roles: all through the log.
+    /// Admits an auth, user or role request. All of them go through raft, even the read-only ones.
     fn admit_auth(&mut self, ticket: T, who: &Who, request: Request) -> Result<(), (T, api::Error)> {
-        // Entries with longer names end members of Go etcd.
+        // Reject overlong names, because applying such an entry crashes Go etcd members.
         if let Request::UserAdd(pb::AuthUserAddRequest { name, .. }) | Request::RoleAdd(pb::AuthRoleAddRequest { name }) =
             &request
             && let Err(e) = validate::check_name(name)
@@ -115,7 +114,7 @@ impl<T> Member<T> {
             Request::RoleDelete(r) => self.propose(ticket, who, |q| q.auth_role_delete = Some(r)),
             Request::RoleGrantPermission(r) => self.propose(ticket, who, |q| q.auth_role_grant_permission = Some(r)),
             Request::RoleRevokePermission(r) => self.propose(ticket, who, |q| q.auth_role_revoke_permission = Some(r)),
-            _ => Err((ticket, api::Error::Other("not a request of users and roles".into()))),
+            _ => Err((ticket, api::Error::Other("internal error: not an auth request".into()))),
         }
     }
 
@@ -147,7 +146,7 @@ impl<T> Member<T> {
         self.propose(ticket, who, |q| q.lease_grant = Some(r))
     }
 
-    /// Goes on with a request that takes space, if there is any. A full disk is no alarm: it ends by itself.
+    /// Returns `responder` if the disk and the quota allow `cost` more bytes, and otherwise rejects the request. A full disk raises no alarm, so writes resume as soon as space is freed.
     fn with_space(&mut self, ticket: T, cost: i64) -> Option<T> {
         if cost > 0 && !self.has_room() {
             self.reply(ticket, Err(api::Error::NoSpace));
@@ -164,7 +163,7 @@ impl<T> Member<T> {
         self.config.quota_bytes <= 0 || cost == 0 || self.store.size() + cost < self.config.quota_bytes
     }
 
-    /// The quota is exhausted: the alarm is raised first, then the client is told.
+    /// Proposes the NOSPACE alarm, and fails the request once the alarm is active.
     pub(super) fn refuse_for_space(&mut self, ticket: T) {
         self.log_quota_exceeded();
         let alarm = self.nospace_alarm();
@@ -179,7 +178,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// A member's data differs from the others'; 0 when it is not known whose does.
+    /// Proposes the CORRUPT alarm for a member. Pass 0 if the corrupt member cannot be identified.
     pub fn raise_corrupt(&mut self, member_id: u64) {
         let (action, alarm) = (pb::alarm_request::AlarmAction::Activate, pb::AlarmType::Corrupt);
         let alarm = pb::AlarmRequest { action: action as i32, member_id, alarm: alarm as i32 };
@@ -218,7 +217,7 @@ impl<T> Member<T> {
         if self.apply_gap() > gap {
             return Err((ticket, api::Error::RequestTooManyRequests));
         }
-        // A majority whose disks stall, or a page store that does: what waits for them is held in memory.
+        // Bound the memory that pending writes use when the backend or a quorum's disks stall.
         if self.store.unwritten_bytes().max(self.uncommitted_bytes()) > self.config.unwritten_bytes {
             return Err((ticket, api::Error::RequestTooManyRequests));
         }
@@ -230,7 +229,7 @@ impl<T> Member<T> {
         if data.len() > self.config.max_request_bytes {
             return Err((ticket, api::Error::RequestTooLarge));
         }
-        // Even if others take it: this member could not write it, and so not answer.
+        // Reject the request if the local WAL is full. The peers might commit it, but this member could not apply it or respond.
         if self.log_misses && self.leads.is_none() || !self.log_takes(data.len() as u64) {
             return Err((ticket, api::Error::NoSpace));
         }
@@ -238,18 +237,18 @@ impl<T> Member<T> {
         Ok(())
     }
 
-    /// Entries that are committed and not applied. Beyond [`APPLY_GAP_MAX`] proposals are refused.
+    /// Returns the number of committed but unapplied entries. Proposals are rejected above [`APPLY_GAP_MAX`].
     pub fn apply_gap(&self) -> u64 {
         let status = self.raft.basic_status();
         status.hard_state.commit.saturating_sub(status.applied)
     }
 
-    /// Of what was proposed and waits for a majority, or for a leader.
+    /// Returns the total size of the proposals that are waiting for a quorum or for a leader.
     pub(super) fn uncommitted_bytes(&self) -> usize {
         usize::try_from(self.raft.uncommitted_bytes()).unwrap_or(usize::MAX).saturating_add(self.held.own_bytes())
     }
 
-    /// Proposes for the member itself.
+    /// Proposes a request that originates in the member and has no client.
     pub(super) fn propose_internal(&mut self, what: Internal, fill: impl FnOnce(&mut pb::InternalRaftRequest)) {
         self.propose_as(Waiter::Internal(what), fill);
     }
@@ -258,7 +257,7 @@ impl<T> Member<T> {
         self.propose_claiming(Claim::default(), waiter, fill);
     }
 
-    /// As root, or as nobody: what a member proposes itself is not checked at apply, but for revocations.
+    /// Proposes an internal request as root or anonymously. Only lease revocations need root, because other internal proposals are not authorized at apply time.
     pub(super) fn propose_claiming(
         &mut self,
         claim: Claim,
@@ -266,7 +265,7 @@ impl<T> Member<T> {
         fill: impl FnOnce(&mut pb::InternalRaftRequest),
     ) {
         let (id, data) = self.encode(claim, fill);
-        // A client waits for the alarm; of the member's own work the next leader takes care.
+        // During a leadership transfer, hold only the NOSPACE alarm, because a client waits for it. The next leader redoes other internal work.
         let hold = match waiter {
             Waiter::NoSpace(_) => self.is_between_leaders(),
             _ => self.raft.leader() == 0,
@@ -284,7 +283,7 @@ impl<T> Member<T> {
         (id, api::wire::encode_entry(request).into())
     }
 
-    /// Proposes, or holds a proposal that would be dropped now.
+    /// Registers the waiter and proposes the entry. If `hold` is set, queues the entry until there is a leader, because raft would drop it.
     fn submit(&mut self, id: u64, data: Bytes, waiter: Waiter<T>, hold: bool) {
         self.pending.insert(id, waiter, self.now_ms + request_timeout_ms(&self.config));
         if !hold {

@@ -1,8 +1,6 @@
-//! How a member comes up: a new directory, or whatever a crash, a stop or another etcd left.
+//! Member startup, from a new data directory or from one left by a crash, a clean stop or Go etcd.
 //!
-//! Rule at open: newest `.snap` record ≤ consistent index of the page store ≤ last log entry; otherwise the member
-//! refuses to start and names the cure. Conf changes at or below the consistent index are not fed to raft again:
-//! the bucket `members` already holds what they did.
+//! Startup requires: newest WAL snapshot record ≤ backend consistent index ≤ last WAL entry. Otherwise it fails with an error that gives the remedy. Conf changes at or below the consistent index are not applied to raft again, because the `members` bucket already reflects them.
 
 use super::checkpoint::Checkpointing;
 use super::events::{self, BackendSize, hex, size_text};
@@ -23,7 +21,7 @@ use store::lessor::Lessor;
 use wal::snap::Snapshotter;
 use wal::{Opening, Replay, Wal, WalOptions, WalSnapshot};
 
-/// A member of a new cluster, as `--initial-cluster` names it.
+/// A member of a new cluster, as listed in `--initial-cluster`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Founder {
     pub id: u64,
@@ -31,17 +29,16 @@ pub struct Founder {
     pub peer_urls: Vec<String>,
 }
 
-/// How a new log begins, and whose it is.
+/// The IDs and initial membership with which a new WAL is created.
 #[derive(Clone, Debug, Default)]
 pub struct Beginning {
     pub cluster_id: u64,
     pub id: u64,
-    /// Who founds the cluster, all of them, this member too. Empty: it joins one that exists, whose leader tells it
-    /// everything.
+    /// All initial members, including this one. Empty when joining an existing cluster, whose leader replicates the membership.
     pub founders: Vec<Founder>,
 }
 
-/// What a member needs to come up.
+/// Configuration for starting a member.
 pub struct BootConfig {
     pub disk: SharedDisk,
     pub data_dir: PathBuf,
@@ -49,12 +46,13 @@ pub struct BootConfig {
     pub wal: WalOptions,
     pub store: store::Options,
     pub member: Config,
-    /// Who a new log is made for, or what is wrong with the flags that say so; an old log knows who it is.
+    /// The IDs and membership for a new WAL, or the error in the bootstrap flags. An existing WAL stores its own IDs.
     pub initial: Result<Beginning, String>,
-    /// An old log's member goes on alone (see `force`); with the peer URLs it has in case its log does not know it.
+    /// Set for `--force-new-cluster`. Holds this member's peer URLs, which are used if the stored membership does not include it.
     pub force_new_cluster: Option<Vec<String>>,
-    /// Driver's clock, ms; wall clock, ms since the epoch.
+    /// Current time of the driver's monotonic clock, in milliseconds.
     pub now_ms: u64,
+    /// Wall-clock time in milliseconds since the Unix epoch.
     pub wall_ms: u64,
 }
 
@@ -67,15 +65,15 @@ struct Opened {
 }
 
 impl<T> Member<T> {
-    /// Opens or creates the member. Answers it with its log, and with warnings for people.
+    /// Opens or creates the member. Returns it with its WAL writer and warnings to log.
     ///
     /// # Errors
-    /// The flags, the files or the disk: what is wrong and what helps.
+    /// The flags or data files are invalid, or the disk failed. The message gives the remedy.
     pub fn boot(boot: BootConfig) -> Result<(Member<T>, LogWriter, Vec<String>), Fatal> {
         let layout = Layout::new(&boot.data_dir, boot.wal_dir.as_deref());
         let known = wal::exists(&boot.disk, &layout.wal);
         if let Ok(false) = known {
-            // Wrong flags make no directory.
+            // Validate the bootstrap flags before creating any directory.
             initial(&boot)?;
         }
         let warnings = layout.prepare(&boot.disk)?;
@@ -95,8 +93,7 @@ impl<T> Member<T> {
     }
 }
 
-/// The `.snap` files of a directory that is locked: in another member's, leftovers may be work in progress. `image`: index of the
-/// leader's database that is still to be adopted.
+/// Opens the snapshot directory and deletes leftover files, except the database snapshot at index `db_snapshot`, which is still to be installed. The data directory must be locked, or the files could be in use by another member.
 fn snapshotter(boot: &BootConfig, layout: &Layout, image: Option<u64>) -> Result<Snapshotter, Fatal> {
     let snapshotter = Snapshotter::new(boot.disk.clone(), &layout.snap);
     snapshotter.clear_leftovers(image)?;
@@ -110,13 +107,12 @@ fn initial(boot: &BootConfig) -> Result<&Beginning, Fatal> {
 fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     let initial = initial(boot)?;
     if initial.id == 0 {
-        return Err(Fatal::new(format!("{} holds files of a log, but no log: remove them", layout.wal.display())));
+        return Err(Fatal::new(format!("{} contains WAL files but no usable WAL; remove them", layout.wal.display())));
     }
     let store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
     if store.consistent_index() > 0 {
         return Err(Fatal::new(format!(
-            "the log directory {} is missing, but {} was used: its index is {}. Restore the log directory (see \
-             --wal-dir), or start from a snapshot in an empty --data-dir",
+            "WAL directory {} is missing, but {} already has data (consistent index {}). Restore the WAL directory (see --wal-dir), or restore a snapshot into an empty --data-dir",
             layout.wal.display(),
             layout.db.display(),
             store.consistent_index()
@@ -132,8 +128,7 @@ fn create_new(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     Ok(Opened { wal, replay, store, snapshot, snapshotter })
 }
 
-/// As Go's StartNode: one AddNode entry per founder, ascending, term 1, committed from the start: equal logs at all of
-/// them. Who joins begins with nothing.
+/// Writes one committed AddNode entry per initial member at term 1, as Go raft's `StartNode` does. Sorting by ID gives all members identical logs. A joining member starts with an empty log.
 fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &Beginning) -> Result<(), Fatal> {
     if initial.founders.is_empty() {
         return Ok(());
@@ -147,9 +142,9 @@ fn bootstrap(wal: &mut Wal, replay: &mut Replay, initial: &Beginning) -> Result<
     Ok(())
 }
 
-/// A crash at the very first start may leave a log without its first hard state: nobody was promised anything, and
-/// without members nobody would ever lead. It is begun again, but only as the cluster that the log was made for. Who
-/// joined one waits for its leader.
+/// Repeats the bootstrap if a crash during the first start left a WAL without a hard state.
+///
+/// This is safe because nothing was acknowledged, and necessary because no leader can be elected without members. The flags must match the IDs in the WAL. A joining member waits for the leader instead.
 fn begin_again(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Result<(), Fatal> {
     let (node_id, cluster_id) = identity(&replay.metadata)?;
     let initial = initial(boot)?;
@@ -158,18 +153,17 @@ fn begin_again(boot: &BootConfig, wal: &mut Wal, replay: &mut Replay) -> Result<
     }
     if (node_id, cluster_id) != (initial.id, initial.cluster_id) {
         return Err(Fatal::new(format!(
-            "the log holds no entries and belongs to member {node_id:x} of cluster {cluster_id:x}, while the flags name \
-             member {:x} of a new cluster {:x}: remove the data directory, or start with the flags it was made with",
+            "the WAL is empty and belongs to member {node_id:x} of cluster {cluster_id:x}, but the flags describe member {:x} of new cluster {:x}; remove the data directory, or start with the original flags",
             initial.id, initial.cluster_id
         )));
     }
     bootstrap(wal, replay, initial)
 }
 
-/// Member and cluster, as the log's first record names them.
+/// Decodes the member ID and cluster ID from the WAL metadata record.
 fn identity(metadata: &Bytes) -> Result<(u64, u64), Fatal> {
     let metadata = Metadata::decode(metadata.clone())
-        .map_err(|e| Fatal::new(format!("the log's metadata record can't be read: {e}")))?;
+        .map_err(|e| Fatal::new(format!("failed to decode the WAL metadata record: {e}")))?;
     Ok((metadata.node_id(), metadata.cluster_id()))
 }
 
@@ -181,21 +175,21 @@ fn bootstrap_entry(index: u64, founder: &Founder) -> Entry {
 
 fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     let snapshots = wal::valid_snapshots(&boot.disk, &layout.wal)?;
-    // Not the last record: one of this member's own may have come behind a newer one of a leader's.
+    // Use the highest index, not the last record: a local snapshot may have been recorded after a newer one from the leader.
     let newest = match failpoint::mutant!("olderSnapshotRecorded") {
         true => snapshots.last(),
         false => snapshots.iter().max_by_key(|snapshot| snapshot.index),
     };
     let Some(snapshot) = newest.cloned() else {
         return Err(Fatal::new(format!(
-            "the log in {} has no snapshot record, so it can't be replayed: restore it from a backup",
+            "cannot replay the WAL in {} because it has no snapshot record; restore it from a backup",
             layout.wal.display()
         )));
     };
     if !boot.disk.exists(&layout.db).map_err(|e| Fatal::new(format!("{}: {e}", layout.db.display())))? {
         return Err(Fatal::new(format!("database file ({}) of the backend is missing", layout.db.display())));
     }
-    // Both are locked and read before anything is changed: who is refused keeps what may be rescued.
+    // Lock and read the backend and the WAL before modifying either, so that a failed start leaves the files intact for recovery.
     let mut store = Store::open(boot.disk.clone(), &layout.db, boot.store.clone())?;
     let (opening, mut replay) = Opening::open(boot.disk.clone(), &layout.wal, &snapshot)?;
     if v2::is_possible(store.cluster_version()) {
@@ -215,7 +209,7 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     if !lacks_image {
         check_indexes(layout, &snapshot, &store, &replay)?;
         roll::settle_members(&mut store, &snapshot, &replay)?;
-        // Who got a leader's database is not the only voter.
+        // This check is only for sole voters, and a member with a database snapshot from a leader is not one.
         check_torn(boot, &store, &opening, &replay)?;
     }
     let snapshotter = snapshotter(boot, layout, lacks_image.then_some(snapshot.index))?;
@@ -235,15 +229,16 @@ fn open_existing(boot: &BootConfig, layout: &Layout) -> Result<Opened, Fatal> {
     Ok(Opened { wal, replay, store, snapshot, snapshotter })
 }
 
-/// Whether a leader's database still has to take the page store's place: a crash came in between.
+/// Returns whether a crash interrupted the installation of a database snapshot from the leader.
 fn lacks_image(boot: &BootConfig, layout: &Layout, snapshot: &WalSnapshot, store: &Store) -> Result<bool, Fatal> {
     let image = layout.snap.join(install::image_name(snapshot.index));
     let there = boot.disk.exists(&image).map_err(|e| Fatal::new(format!("{}: {e}", image.display())))?;
     Ok(there && store.consistent_index() < snapshot.index)
 }
 
-/// Puts a leader's database in the page store's place. Only when the log that says so is durable: a record that was read
-/// may be gone after the next crash, and a database without it is ahead of its log.
+/// Replaces the backend with the leader's database snapshot and opens it.
+///
+/// Sync the WAL first. A snapshot record that is readable but unsynced could vanish in the next crash, leaving the backend ahead of the WAL.
 fn adopt_image(
     boot: &BootConfig,
     layout: &Layout,
@@ -267,7 +262,7 @@ fn files(boot: &BootConfig, layout: &Layout) -> install::Files {
     install::Files { disk: boot.disk.clone(), layout: layout.clone(), store: boot.store.clone() }
 }
 
-/// Newest snapshot ≤ consistent index ≤ end of the log.
+/// Checks that raft snapshot index ≤ consistent index ≤ last WAL index.
 pub(super) fn check_indexes(
     layout: &Layout,
     snapshot: &WalSnapshot,
@@ -277,9 +272,7 @@ pub(super) fn check_indexes(
     let index = store.consistent_index();
     if index < snapshot.index {
         return Err(Fatal::new(format!(
-            "failed to find database snapshot file (snap: snapshot file doesn't exist): database file ({} index {index}) \
-             does not match with snapshot (index {}). Restore the page store that belongs to this log, or start from a \
-             backup",
+            "failed to find database snapshot file (snap: snapshot file doesn't exist): database file ({} index {index}) does not match with snapshot (index {}). Restore the database file that belongs to this WAL, or restore a backup",
             layout.db.display(),
             snapshot.index
         )));
@@ -287,28 +280,26 @@ pub(super) fn check_indexes(
     let last = replay.entries.last().map_or(snapshot.index, |e| e.index);
     if index > last {
         return Err(Fatal::new(format!(
-            "database file ({} index {index}) is ahead of the log, which ends at index {last}: the log lost entries \
-             that were applied. Restore the log that belongs to it, or start from a snapshot",
+            "database file ({} index {index}) is ahead of the WAL, which ends at index {last}: applied entries are missing from the WAL. Restore the matching WAL, or restore a snapshot",
             layout.db.display()
         )));
     }
     Ok(())
 }
 
-/// The first version in which an only voter's commit index tells what was synced.
+/// The first etcd version in which a sole voter syncs entries before it commits them.
 const SYNCED_BEFORE_COMMITTED: Version = Version { major: 3, minor: 6, patch: 0 };
 
-/// A torn write is one that was never synced. Where an only voter's later record commits what the torn one held, it was
-/// synced, and acknowledged: the log is damaged, and cutting it there would lose what clients were promised. Where others
-/// vote, a commit index may stand in the same unsynced batch as its entries, and proves nothing: an only voter's learner has
-/// such batches, too, and so has every member of 3.5, whose raft counts the leader's own entries before they are synced.
+/// Fails if an unreadable WAL record is provably corruption and not a torn (never synced) write.
+///
+/// If a sole voter's later record commits the unreadable entries, they were synced and acknowledged, and truncating the WAL would lose them. For other members, including learners, the commit index proves nothing because it can be in the same unsynced batch as its entries. That also holds for etcd 3.5, whose raft counts the leader's entries before they are synced.
 fn check_torn(boot: &BootConfig, store: &Store, opening: &Opening, replay: &Replay) -> Result<(), Fatal> {
     if store.cluster_version().and_then(Version::parse).is_some_and(|version| version < SYNCED_BEFORE_COMMITTED) {
         return Ok(());
     }
     let last = replay.entries.last().map_or(0, |e| e.index);
     let (own, _) = identity(&replay.metadata)?;
-    // The page store may not know of the newest changes, nor, right after the first start, of anybody.
+    // Include conf changes from the WAL, because the backend may lack recent ones, or have no members at all right after the first start.
     let changes = replay.entries.iter().filter(|e| e.kind != EntryKind::Normal && e.index > store.consistent_index());
     let changed = changes.map(|e| ConfChange::decode(e.data.clone()).map_or(0, |change| change.node_id));
     let mut named = store.conf_state().voters.iter().copied().chain(changed).peekable();
@@ -318,9 +309,7 @@ fn check_torn(boot: &BootConfig, store: &Store, opening: &Opening, replay: &Repl
     };
     match opening.behind_torn()? {
         Some(behind) if alone && behind.commit > last => Err(Fatal::new(format!(
-            "wal: {} is damaged at offset {}: a record can't be read, and it is no torn write, since later records \
-             commit entries up to {}, while the readable ones end at {last}. Restore a backup of the data directory, or \
-             start from a snapshot",
+            "wal: {} is damaged at offset {}: a record is unreadable. This is not a torn write, because later records commit entries up to {} but the readable entries end at {last}. Restore a backup of the data directory, or restore a snapshot",
             behind.path.display(),
             behind.offset,
             behind.commit
@@ -329,7 +318,7 @@ fn check_torn(boot: &BootConfig, store: &Store, opening: &Opening, replay: &Repl
     }
 }
 
-/// etcd `maybeDefragBackend`. What can't be done for want of room is left for later.
+/// Defragments the backend at startup if that frees at least `threshold` bytes (etcd `maybeDefragBackend`). Logs a warning and continues if the disk is too full.
 fn defragment(store: &mut Store, path: &Path, least: u64) -> Result<(), Fatal> {
     let (size, in_use) = (store.size(), store.size_in_use());
     if size.abs_diff(in_use) < least {
@@ -393,7 +382,7 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
         election_tick: config.election_ticks as usize,
         heartbeat_tick: 1,
         applied: snapshot.index,
-        // A commit index alone is not synced; a page store that is ahead of it vouches for what it holds.
+        // The WAL's commit index can be stale because it is not synced on its own. Everything in the backend is known to be committed.
         committed: if failpoint::mutant!("commitNotRaised") {
             0
         } else {
@@ -405,7 +394,7 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
         log_level: Some(raft::LogLevel::Info),
         ..raft::Config::default()
     };
-    let raft = RawNode::new(raft_config, storage).map_err(|e| Fatal::new(format!("consensus: {e}")))?;
+    let raft = RawNode::new(raft_config, storage).map_err(|e| Fatal::new(format!("failed to start raft: {e}")))?;
     let mut lessor = Lessor::new(config.lease_checkpoint_ms);
     for (id, lease) in applied.leases() {
         lessor.restore(id, lease.ttl(), lease.remaining_ttl());
@@ -469,15 +458,16 @@ fn assemble<T>(boot: BootConfig, layout: &Layout, opened: Opened) -> Result<(Mem
     Ok((member, log))
 }
 
-/// A leader proposes a change of membership when it has applied the one before. So all but the last are committed, and whoever
-/// campaigned without them could win by a majority of two changes ago.
+/// Returns the index of the second-to-last conf change in the WAL, or 0.
+///
+/// A leader proposes a conf change only after applying the previous one, so all but the last are committed. A member that campaigned without applying them could win with a quorum that is two changes out of date.
 fn settled_changes(replay: &Replay) -> u64 {
     let mut changes = replay.entries.iter().rev().filter(|entry| entry.kind != EntryKind::Normal);
     changes.nth(1).map_or(0, |entry| entry.index)
 }
 
 impl<T> Member<T> {
-    /// Replays what is committed; a member alone elects itself at once instead of waiting for a timeout.
+    /// Replays committed entries. A sole voter then campaigns without waiting for an election timeout.
     fn come_up(&mut self, log: &mut LogWriter) -> Result<(), Fatal> {
         self.replay(log)?;
         let conf = self.applied.conf_state();
@@ -488,7 +478,7 @@ impl<T> Member<T> {
         Ok(())
     }
 
-    /// All there is, however many turns that takes: nobody waits yet.
+    /// Applies all committed entries. It does not need to yield, because no clients are served yet.
     fn replay(&mut self, log: &mut LogWriter) -> Result<(), Fatal> {
         self.turn_with(log)?;
         while self.raft.has_ready() || !self.committed.is_empty() {

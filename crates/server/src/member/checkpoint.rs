@@ -1,8 +1,8 @@
-//! Checkpoints: the page store follows the log at its own pace, on a thread of its own.
+//! Backend flushes, which write applied changes to the backend file on a background thread.
 //!
-//! Order, each step durable before the next: page store at index i → HardState.commit ≥ i → `.snap` → WAL snapshot
-//! record → older log released. The second is synced when the job is made, since i is applied and so committed.
-//! Snapshots for users, defragmentation and a compaction's deletions wait for a checkpoint; all run one at a time.
+//! Each stage is durable before the next begins: backend at index i → `HardState.commit` ≥ i → `.snap` file → WAL snapshot record → release of older WAL segments. The commit index is synced when the job is created, since i is applied and therefore committed.
+//!
+//! Client snapshots, defragmentation and compaction deletes all wait for a flush. Only one job runs at a time.
 
 use super::install::{Install, Installed};
 use super::{Member, Output};
@@ -12,44 +12,44 @@ use api::raft::{Snapshot, SnapshotMetadata};
 use wal::WalSnapshot;
 use wal::snap::Snapshotter;
 
-/// How much more memory than [`super::Config::checkpoint_bytes`] changes may take when they are mostly deletions.
+/// Unflushed changes that are mostly deletions trigger a flush at this multiple of [`super::Config::flush_bytes`].
 const DELETIONS_WEIGH_LESS: usize = 4;
-/// Segments and `.snap` files beyond their maximum are deleted this often (etcd `purgeFileInterval`).
+/// Interval between purges of WAL segments and `.snap` files that exceed their retention limits (etcd `purgeFileInterval`).
 pub const PURGE_INTERVAL_MS: u64 = 30_000;
-/// Pages that a checkpoint writes beside what changed (branches, metas, a `.snap`), bytes.
+/// Disk space, in bytes, that a flush needs in addition to the changed records: branch pages, meta pages and a `.snap` file.
 const CHECKPOINT_MARGIN: u64 = 1 << 20;
 
-/// After a checkpoint that found no room the next one waits so long.
+/// Delay before retrying a flush that failed because the disk is full.
 const FULL_PAUSE_MS: u64 = 1000;
 
-/// What waits for a checkpoint, and whether one runs.
+/// Scheduling state of backend flushes, and the requests that wait for one.
 #[derive(Debug)]
 pub struct Checkpointing<T> {
     pub(super) running: bool,
-    /// The next one, until the log is durable up to the commit index that its `.snap` rests on.
+    /// A job that is held back until the WAL has synced the commit index that its `.snap` file requires.
     waiting: Option<Box<CheckpointJob>>,
-    /// A checkpoint is wanted now, whatever the overlay holds, and a `.snap` with it.
+    /// Forces a flush and a `.snap` file, regardless of how many changes are unflushed.
     pub(super) force_snapshot: bool,
-    /// Up to here entries may be of members of 3.5. They are sent to nobody.
+    /// Index of the last v2-format entry written by an etcd 3.5 member. Entries up to it are dropped from the raft log so that peers do not receive them.
     pub(super) last_v2: u64,
     pub(super) snapshots: Vec<T>,
     pub(super) defragments: Vec<T>,
     /// Index of the newest WAL snapshot record.
     pub(super) snapshot_index: u64,
-    /// The same, of those that are durable.
+    /// Index of the newest WAL snapshot record that is durable.
     pub(super) recorded: u64,
     snapshotter: Option<Snapshotter>,
     pub(super) since_ms: u64,
-    /// Index of the newest entry that a checkpoint holds, or is about to.
+    /// Index of the last entry covered by a finished or running flush.
     frozen_index: u64,
-    /// When the allowance of [`super::Choices::idle_checkpoints`] is full again, in ms.
+    /// When the allowance of [`super::Tuning::idle_flushes`] is full again, in milliseconds.
     idle_refilled_ms: u64,
     purge_ms: u64,
-    /// … by the next checkpoint.
+    /// Whether the next flush job should purge old `.snap` files.
     purge_due: bool,
     serving_snapshots: Vec<T>,
     serving_defragments: Vec<T>,
-    /// The last one found no room: when the next may try, ms.
+    /// Earliest time to retry, if the last flush failed because the disk is full.
     pub(super) again_ms: Option<u64>,
 }
 
@@ -83,10 +83,10 @@ impl<T> Checkpointing<T> {
     }
 }
 
-/// Work for the checkpointer's thread.
+/// A job for the flush thread: a backend flush, a defragmentation or a database snapshot installation.
 #[derive(Debug)]
 pub struct CheckpointJob {
-    /// Of the newest entry that the page store holds when this is done.
+    /// Index of the last entry in the backend once the job finishes.
     index: u64,
     checkpoint: Option<store::Checkpoint>,
     snapshot: Option<Snapshot>,
@@ -97,7 +97,7 @@ pub struct CheckpointJob {
     at_leisure: bool,
 }
 
-/// Which `.snap` files are too many; see [`Snapshotter::purge`]. Deleting waits for the file system, and the core for nobody.
+/// Arguments for [`Snapshotter::purge`]. Old `.snap` files are deleted in the flush job because the core thread must not block on the file system.
 #[derive(Debug)]
 struct Purge {
     max: usize,
@@ -105,7 +105,7 @@ struct Purge {
     recorded: u64,
 }
 
-/// What a job is for; a defragmentation begins with a checkpoint.
+/// The main purpose of a flush job. A defragmentation also flushes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JobKind {
     Checkpoint,
@@ -113,31 +113,31 @@ pub enum JobKind {
     Install,
 }
 
-/// A finished [`CheckpointJob`].
+/// The result of a [`FlushJob`].
 #[derive(Debug)]
 pub struct CheckpointDone {
-    /// Why nothing was done: the disk is full.
+    /// The error, if nothing was written because the disk is full.
     refused: Option<api::Error>,
     checkpoint: Option<store::Checkpoint>,
     snapshot: Option<SnapshotMetadata>,
-    /// There was no room for a `.snap` that was due.
+    /// Whether a `.snap` file could not be written because the disk is full, and must be retried.
     force_snapshot: bool,
     snapshotter: Snapshotter,
     defragment: Option<store::Defragment>,
-    /// What those who asked for a defragmentation are told.
+    /// The result to return to the clients that requested defragmentation.
     defragmented: Result<(), api::Error>,
     installed: Option<Installed>,
 }
 
 impl CheckpointDone {
-    /// Whether the disk was full, and nothing was written.
+    /// Returns whether the flush wrote nothing because the disk is full.
     pub fn is_refused(&self) -> bool {
         self.refused.is_some()
     }
 }
 
 impl CheckpointJob {
-    /// A job that does nothing but install a leader's database.
+    /// Creates a job that only installs a database snapshot from the leader.
     pub(super) fn install(install: Install, snapshotter: Snapshotter) -> CheckpointJob {
         CheckpointJob { index: install.index(), install: Some(install), ..CheckpointJob::nothing(snapshotter) }
     }
@@ -155,7 +155,7 @@ impl CheckpointJob {
         }
     }
 
-    /// What the page store's consistent index is, durably, when this is done.
+    /// Returns the consistent index that is durable in the backend once the job finishes.
     pub fn index(&self) -> u64 {
         self.index
     }
@@ -168,21 +168,20 @@ impl CheckpointJob {
         }
     }
 
-    /// Whether it writes changes to the page store.
+    /// Returns whether the job commits changes to the backend.
     pub fn is_commit(&self) -> bool {
         self.checkpoint.is_some()
     }
 
-    /// Whether it sweeps for a compaction and may take twice as long for each record: it was given half as many.
+    /// Returns whether the job is a low-priority compaction pass. Such a job gets half as many records and may take twice as long for each.
     pub fn is_at_leisure(&self) -> bool {
         self.at_leisure
     }
 
-    /// Writes the frozen changes, the `.snap` if one is due, and the compacted file if one was asked for, at the pace of
-    /// others; or installs a leader's database.
+    /// Flushes the frozen changes, then writes a `.snap` file and defragments if requested. An install job installs the leader's database snapshot instead. `yield_hook` is called periodically so that the caller can throttle the work.
     ///
     /// # Errors
-    /// The disk failed, or the database is not what its snapshot says.
+    /// The disk failed, or the database snapshot does not match its raft snapshot.
     pub fn run(self, pace: store::Pace<'_>) -> Result<CheckpointDone, Fatal> {
         let CheckpointJob { mut checkpoint, snapshot, snapshotter, mut defragment, install, purge, .. } = self;
         let refused = match checkpoint.as_mut().map_or(Ok(()), |checkpoint| checkpoint.run(pace)) {
@@ -221,11 +220,11 @@ impl CheckpointJob {
     }
 }
 
-/// Whether there was room for the file. Without it the log is kept: no more is lost than its room.
+/// Writes a `.snap` file. Returns `false` if the disk is full, which only delays the release of WAL segments.
 fn save(snapshotter: &Snapshotter, snapshot: &Snapshot) -> Result<bool, Fatal> {
     match snapshotter.save(snapshot) {
         Err(e) if e.is_for_want_of_room() => {
-            tracing::warn!(error = %e, "the disk is full: the log is not shortened");
+            tracing::warn!(error = %e, "failed to save snap file because the disk is full; keeping old WAL segments");
             Ok(false)
         }
         saved => Ok(saved.map(|()| true)?),
@@ -233,8 +232,9 @@ fn save(snapshotter: &Snapshotter, snapshot: &Snapshot) -> Result<bool, Fatal> {
 }
 
 impl<T> Member<T> {
-    /// Makes a checkpoint job if one is due and none runs. Alone, not while the log has something to do: what is about to be
-    /// applied goes into this checkpoint, not into the next. With peers the log always has something to do.
+    /// Starts a flush job if one is due and none is running.
+    ///
+    /// A single-member cluster first waits for queued WAL tasks, so that the flush includes the entries about to be applied. With peers the WAL may never be idle.
     pub(super) fn start_checkpoint(&mut self) {
         let soon = self.is_alone() && !self.log_tasks.is_empty();
         if self.checkpointing.running || soon || !(self.checkpoint_due() || self.take_idle_checkpoint()) {
@@ -244,15 +244,15 @@ impl<T> Member<T> {
         let (paused, has_room) =
             (c.again_ms.is_some_and(|again_ms| self.now_ms < again_ms), self.has_room_for_checkpoint());
         self.store_room = c.again_ms.is_none() && has_room;
-        // A sweep may delete what there is no room for.
+        // Run a due compaction pass even when space is short, because it may delete the records that do not fit.
         if paused || !(has_room || self.is_sweep_due()) {
-            // What it deletes may be room.
+            // Purge old `.snap` files anyway, because that may free space.
             if std::mem::take(&mut self.checkpointing.purge_due) {
                 let purge = Some(self.purge());
                 self.start_job(|snapshotter| CheckpointJob { purge, ..CheckpointJob::nothing(snapshotter) });
             }
             let path = self.files.layout.db.display();
-            let text = format!("the disk has no room for what the database file {path} lacks; free some space");
+            let text = format!("not enough disk space to flush pending changes to database file {path}; free some space");
             return self.refuse_for_want_of_room(&api::Error::Other(text.into()));
         }
         let index = self.applied.index();
@@ -297,12 +297,12 @@ impl<T> Member<T> {
         Purge { max: self.config.max_snapshots, applied, recorded }
     }
 
-    /// Hands out a job, when the log is where its `.snap` wants it to be.
+    /// Passes a job to the driver. A job that writes a `.snap` file first waits for a full WAL sync.
     pub(super) fn start_job(&mut self, make: impl FnOnce(Snapshotter) -> CheckpointJob) {
         let c = &mut self.checkpointing;
         assert!(!c.running, "jobs run one at a time");
         c.running = true;
-        let job = Box::new(make(c.snapshotter.take().expect("it is with the job that runs, and none does")));
+        let job = Box::new(make(c.snapshotter.take().expect("the snapshotter is available while no job is running")));
         match job.snapshot {
             Some(_) => {
                 c.waiting = Some(job);
@@ -312,7 +312,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// The log did what a checkpoint waits for.
+    /// Handles a WAL sync: releases the flush job that waited for it, and notes a newly durable snapshot record.
     pub(super) fn checkpoint_logged(&mut self, all_synced: bool, recorded: Option<u64>) {
         let job = self.checkpointing.waiting.take_if(|_| all_synced);
         self.out.extend(job.map(Output::Checkpoint));
@@ -338,8 +338,7 @@ impl<T> Member<T> {
         asked || full || old || many || self.exceeds_snapshot_count() || self.is_sweep_due()
     }
 
-    /// Uses one of [`super::Choices::idle_checkpoints`] if the member is idle and has unflushed changes. Returns whether it
-    /// did.
+    /// Uses one of [`super::Tuning::idle_flushes`] if the member is idle and has unflushed changes. Returns whether it did.
     fn take_idle_checkpoint(&mut self) -> bool {
         if !self.store.is_ahead() || self.applied.index() < self.raft.last_index() {
             return false;
@@ -358,8 +357,9 @@ impl<T> Member<T> {
         self.applied.index().saturating_sub(self.checkpointing.snapshot_index) > self.config.snapshot_count
     }
 
-    /// A checkpoint that would surely find no room is not begun: the log has what it would write. Changes stay in memory meanwhile,
-    /// and who would bring more is refused. What can't be measured is tried.
+    /// Returns whether a flush may fit on the disk; `true` if the free space is unknown.
+    ///
+    /// A flush that cannot fit is not started. Its changes remain in the WAL and in memory, and requests that add data are rejected.
     pub(super) fn has_room_for_checkpoint(&self) -> bool {
         let available = self.files.disk.available(&self.files.layout.snap).unwrap_or(u64::MAX);
         let free_pages = self.store.size().abs_diff(self.store.size_in_use());
@@ -367,12 +367,12 @@ impl<T> Member<T> {
         available.saturating_add(free_pages) >= bytes
     }
 
-    /// Whether the disk takes what puts bring: the rest of the log, and the next checkpoint.
+    /// Returns whether both the WAL and the backend have disk space for new data.
     pub(super) fn has_room(&self) -> bool {
         self.log_room && self.store_room
     }
 
-    /// The membership as of the newest applied entry: what a `.snap` holds.
+    /// Builds the contents of a `.snap` file: the membership as of the last applied entry.
     fn raft_snapshot(&self) -> Snapshot {
         Snapshot {
             data: store::v2_snapshot_json(&self.applied).into(),
@@ -384,11 +384,11 @@ impl<T> Member<T> {
         }
     }
 
-    /// Takes a finished job back.
+    /// Handles the result of a finished flush job.
     pub fn checkpointed(&mut self, now_ms: u64, done: CheckpointDone) -> Result<(), Fatal> {
         self.now_ms = self.now_ms.max(now_ms);
         self.finished = Some(Box::new(done));
-        // Not below an entry that is half applied.
+        // Defer the result while an entry is partially applied, because the store must not change underneath it.
         if self.store.is_half_way() { Ok(()) } else { self.settle_job() }
     }
 
@@ -438,7 +438,7 @@ impl<T> Member<T> {
         Ok(())
     }
 
-    /// The disk was full: all is as if the checkpoint had not begun, but for those that people wait for.
+    /// Rolls back a flush that failed because the disk is full, and fails the client requests that waited for it.
     fn thaw(&mut self, checkpoint: store::Checkpoint, e: &api::Error) {
         tracing::warn!(path = %self.files.layout.db.display(), error = %e, "failed to commit the backend; changes remain in the WAL and in memory");
         self.store.thaw(checkpoint);
@@ -453,7 +453,7 @@ impl<T> Member<T> {
         self.refuse_for_want_of_room(e);
     }
 
-    /// Who wants an image or a defragmentation is told why there is none now.
+    /// Fails all waiting Snapshot and Defragment requests with `e`.
     fn refuse_for_want_of_room(&mut self, e: &api::Error) {
         let c = &mut self.checkpointing;
         if !c.defragments.is_empty() {
@@ -463,18 +463,17 @@ impl<T> Member<T> {
         waiting.into_iter().for_each(|ticket| self.reply(ticket, Err(e.clone())));
     }
 
-    /// Whether somebody waits for a defragmentation.
+    /// Returns whether a defragmentation is queued or running.
     pub fn is_defragmenting(&self) -> bool {
         !self.checkpointing.defragments.is_empty() || !self.checkpointing.serving_defragments.is_empty()
     }
 
-    /// Whether a job is out.
+    /// Returns whether a flush job is in progress.
     pub fn checkpoint_runs(&self) -> bool {
         self.checkpointing.running
     }
 
-    /// Writes what no checkpoint has written yet: a stopped member's page store is complete, as Go's is, for tools that
-    /// look at nothing else. Call while no job is out.
+    /// Flushes all remaining changes at shutdown. As with Go etcd, offline tools that read only the backend then see the complete state. No flush job may be running.
     pub(super) fn last_checkpoint(&mut self) -> Result<(), Fatal> {
         self.apply_whole()?;
         if !self.has_room_for_checkpoint() {

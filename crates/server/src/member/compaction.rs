@@ -1,45 +1,40 @@
-//! The pace of a compaction, and who waits for its end.
+//! Rate limiting of MVCC compaction, and the requests that wait for a compaction to finish.
 //!
-//! Its index is gone through here, a step a turn, and beside writes a step a millisecond. Its records are swept by checkpoints, each
-//! of which takes the batches that `--compaction-batch-limit` and `--compaction-sleep-interval` have allowed since the one before began.
-//! A commit for each batch would be 200 syncs a second beside the log's: so the pauses double, up to a third of a second, and a
-//! compaction ends up to that much later for it.
+//! The core thread first compacts the key index, one batch per step and at most once per millisecond under write load. Backend flushes then delete the obsolete records in passes called *sweeps*. Each sweep processes the batches that `--compaction-batch-limit` and `--compaction-sleep-interval` have allowed since the previous one began. A commit per batch would add 200 syncs per second, so the pause between sweeps doubles up to a third of a second. A compaction finishes at most that much later.
 //!
-//! While few changes wait, a sweep is at leisure: it goes half as far, and its thread may take as long for that. Calls feel it less.
-//! Where many wait it must outrun them, or history would grow from one compaction to the next.
+//! While few changes are unflushed, a sweep has low priority: it covers half as many records in the same time, which affects request latency less. Under heavy writes it must outpace them, or history would grow from one compaction to the next.
 
 use super::Member;
 use crate::Response;
 use api::pb::etcdserverpb as pb;
 use store::{Phase, SweepLimit, Swept};
 
-/// Turns that are long take a step through the index, of some 100 µs, for so many ms of their length …
+/// Key index compaction processes one batch (about 100 µs) per this many elapsed milliseconds, so that it keeps up on a busy member.
 const LATE_MS_PER_STEP: u64 = 2;
-/// … but no more than these.
+/// Maximum number of key index batches that are compacted in one tick.
 const INDEX_STEPS_MAX: u64 = 16;
-/// From one sweep to the next at most, unless the operator's pause is longer.
+/// Maximum pause between compaction passes, unless `--compaction-sleep-interval` is longer.
 const PAUSE_MAX_MS: u64 = 320;
-/// Batches of one sweep, however long it had to wait: other changes wait for its end in memory.
+/// Maximum number of batches in one compaction pass. It is limited because new changes accumulate in memory until the pass ends.
 const BATCHES_MAX: u64 = 128;
-/// The same of one that is at leisure, which it is …
+/// Maximum number of batches in one low-priority compaction pass.
 const BATCHES_AT_LEISURE_MAX: u64 = BATCHES_MAX / 2;
-/// … while fewer changes wait than so many [`super::Config::checkpoint_bytes`].
+/// Compaction has low priority while unflushed changes are below this multiple of [`super::Config::flush_bytes`].
 const LEISURE_BELOW: usize = 6;
-/// Bytes of records that a sweep looks at, in [`super::Config::checkpoint_bytes`]: it may have to write nearly all anew, and does
-/// that in memory.
+/// Limit on the record bytes that one compaction pass scans, as a multiple of [`super::Config::flush_bytes`]. The pass may have to rewrite nearly all of them in memory.
 const CHECKPOINTS_WORTH: usize = 16;
 
-/// What the member knows of a compaction beside the store.
+/// Scheduling state of the running compaction. The store tracks its progress.
 #[derive(Debug)]
 pub struct Compacting<T> {
-    /// When the last step through the index was, and which entry was applied then; `None` before the first.
+    /// Time and applied index of the last key index compaction step; `None` before the first.
     stepped: Option<(u64, u64)>,
     pace: Pace,
-    /// Physical compactions.
+    /// Compact requests with `physical` set that wait for the deletions to finish.
     waiting: Vec<Physical<T>>,
 }
 
-/// It is answered when the records up to `revision` are swept.
+/// A physical Compact request. It completes once the obsolete records up to `revision` are deleted from the backend.
 #[derive(Debug)]
 struct Physical<T> {
     revision: i64,
@@ -47,19 +42,19 @@ struct Physical<T> {
     result: Result<pb::CompactionResponse, api::Error>,
 }
 
-/// Of sweeps.
+/// Rate limiter for the passes that delete compacted records from the backend.
 #[derive(Debug)]
 struct Pace {
-    /// Records a pause; neither is 0.
+    /// Number of records allowed per `sleep_ms`. Both are at least 1.
     batch: usize,
     sleep_ms: u64,
-    /// From when the next batch may go …
+    /// Earliest time at which the next batch may run.
     allowed_ms: u64,
-    /// … and from when a checkpoint is made for it.
+    /// Time at which a flush is started just to continue the compaction.
     due_ms: u64,
-    /// When the last of the batches was allowed that the newest checkpoint may take.
+    /// Time up to which the latest flush has consumed the rate limit's allowance.
     taken_ms: u64,
-    /// The next checkpoint takes as many as any may.
+    /// Whether the next flush ignores the rate limit and processes the maximum number of batches.
     goes_far: bool,
 }
 
@@ -68,12 +63,12 @@ impl Pace {
         Pace { batch: batch.max(1), sleep_ms: sleep_ms.max(1), allowed_ms: 0, due_ms: 0, taken_ms: 0, goes_far: false }
     }
 
-    /// One batch, at that time.
+    /// Resets the limiter so that it allows one batch at `at_ms`.
     fn start(&mut self, at_ms: u64) {
         (self.allowed_ms, self.due_ms) = (at_ms, at_ms);
     }
 
-    /// A checkpoint begins; the records that it may look at, if any.
+    /// Returns how many records a flush that starts now may scan, or `None` if no batch is allowed yet.
     fn begin(&mut self, now_ms: u64, at_leisure: bool) -> Option<usize> {
         let pauses = now_ms.checked_sub(self.allowed_ms)? / self.sleep_ms;
         self.taken_ms = self.allowed_ms + pauses * self.sleep_ms;
@@ -82,9 +77,9 @@ impl Pace {
         Some(self.batch.saturating_mul(batches as usize))
     }
 
-    /// It looked at so many.
+    /// Schedules the next compaction pass after one that scanned `records` records.
     fn end(&mut self, records: usize) {
-        // No longer than any sweep can make up for.
+        // Cap the pause so that even a low-priority pass can process all batches that accrue during it.
         let batches = BATCHES_AT_LEISURE_MAX.min(2 * records.div_ceil(self.batch) as u64);
         let pause_ms = self.sleep_ms.saturating_mul(batches).min(PAUSE_MAX_MS);
         self.allowed_ms = self.taken_ms.saturating_add(self.sleep_ms);
@@ -103,8 +98,9 @@ impl<T> Compacting<T> {
         self.waiting.drain(..).map(|physical| physical.ticket).collect()
     }
 
-    /// A checkpoint found no room, and the next is at that time. What helps depends on what lacks it, so they take turns: one batch needs
-    /// little and makes some for those that follow; going far may delete the changes that wait, before they are written.
+    /// Schedules a retry after a flush failed because the disk is full.
+    ///
+    /// Retries alternate between two strategies. A single batch needs little space and frees some for the next. A maximum-size pass may delete unflushed records before they have to be written.
     pub fn thawed(&mut self, again_ms: u64) {
         self.pace.start(again_ms);
         self.pace.goes_far = !self.pace.goes_far;
@@ -112,20 +108,20 @@ impl<T> Compacting<T> {
 }
 
 impl<T> Member<T> {
-    /// Whether revisions are being deleted.
+    /// Returns whether a compaction is in progress.
     pub fn is_compacting(&self) -> bool {
         self.store.compaction_phase().is_some()
     }
 
-    /// Whether a tick at that time takes a step through the index, and so takes longer.
+    /// Returns whether a tick at `now_ms` would compact part of the key index, and therefore take longer than usual.
     pub fn compacts_at(&self, now_ms: u64) -> bool {
         self.store.compaction_phase() == Some(Phase::Index) && self.compaction_due_ms() <= now_ms
     }
 
-    /// When a tick, or the turn behind it, has something to do for a compaction.
+    /// Returns the time at which the compaction next has work to do, or `u64::MAX` if none is scheduled.
     pub(super) fn compaction_due_ms(&self) -> u64 {
         match self.store.compaction_phase() {
-            // A step with each turn would double the turns of a member that is busy.
+            // Wait 1 ms between index batches on a busy member. Running them back to back would double its number of event loop iterations.
             Some(Phase::Index) => self
                 .compaction
                 .stepped
@@ -149,35 +145,35 @@ impl<T> Member<T> {
         self.compaction.pace.start(self.now_ms);
     }
 
-    /// Whether a compaction waits for a checkpoint to begin.
+    /// Returns whether a flush should start now to delete compacted records.
     pub(super) fn is_sweep_due(&self) -> bool {
         self.store.compaction_phase() == Some(Phase::Records) && self.compaction_due_ms() <= self.now_ms
     }
 
-    /// Whether a checkpoint that begins now has records to sweep, and time for it.
+    /// Returns whether there are compacted records to delete, and few enough unflushed changes to do so at low priority.
     pub(super) fn sweeps_at_leisure(&self) -> bool {
         self.store.compaction_phase() == Some(Phase::Records)
             && self.store.overlay_bytes() < self.config.checkpoint_bytes.saturating_mul(LEISURE_BELOW)
     }
 
-    /// How far a checkpoint that begins now may go with a compaction.
+    /// Returns the limit on compaction work for a flush that starts now, or `None` if none is allowed yet.
     pub(super) fn begin_sweep(&mut self, at_leisure: bool) -> Option<SweepLimit> {
         let bytes = self.config.checkpoint_bytes.saturating_mul(CHECKPOINTS_WORTH);
         self.compaction.pace.begin(self.now_ms, at_leisure).map(|records| SweepLimit { records, bytes })
     }
 
-    /// A sweep is durable; the revision of its compaction, if that is finished.
+    /// Records that a compaction pass is durable. Returns the compact revision if the compaction is now finished.
     pub(super) fn end_sweep(&mut self, swept: &Swept) -> Option<i64> {
         self.compaction.pace.end(swept.records());
         swept.finished()
     }
 
-    /// The answer comes when the newest compaction is finished.
+    /// Defers the response until the latest compaction has finished.
     pub(super) fn await_compaction(&mut self, ticket: T, result: Result<pb::CompactionResponse, api::Error>) {
         self.compaction.waiting.push(Physical { revision: self.store.compact_revision(), ticket, result });
     }
 
-    /// Answers who waited for the compaction that is `finished`; or for any, if a leader's database has done them all.
+    /// Responds to the physical Compact requests up to revision `finished`. Responds to all of them if no compaction is running, as after installing a database snapshot.
     pub(super) fn settle_physical_compactions(&mut self, finished: Option<i64>) {
         let finished = if self.is_compacting() { finished } else { Some(i64::MAX) };
         let done: Vec<_> = self.compaction.waiting.extract_if(.., |p| Some(p.revision) <= finished).collect();
@@ -191,7 +187,7 @@ impl<T> Member<T> {
 mod tests {
     use super::Pace;
 
-    /// When each of the first sweeps begins, and its records, if each takes so long.
+    /// Returns the start time and record count of the first `N` compaction passes, if each takes `duration_ms`.
     fn sweeps<const N: usize>(mut pace: Pace, takes_ms: u64, at_leisure: bool) -> [(u64, usize); N] {
         let mut now_ms = 0;
         [(); N].map(|()| {

@@ -41,7 +41,7 @@ pub(super) fn hex(id: u64) -> String {
     format!("{id:x}")
 }
 
-/// Formats a byte count for people, such as `2.1 GB`.
+/// Formats a byte count in human-readable form, such as `2.1 GB`.
 pub(super) fn size_text(bytes: i64) -> String {
     go::bytes_text(u64::try_from(bytes).unwrap_or(0))
 }
@@ -67,7 +67,7 @@ pub(super) fn defragmenting(path: &Path, size: BackendSize) {
     );
 }
 
-/// `took_ms` is `None` during startup, when the member has no clock yet.
+/// Logs a finished defragmentation. `took_ms` is `None` during startup, when the member has no clock yet.
 pub(super) fn defragmented(path: &Path, before: BackendSize, size: BackendSize, took_ms: Option<u64>) {
     info!(
         path = %path.display(),
@@ -237,7 +237,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// Returns the mode's name, and its period or its retention.
+    /// Returns the name of the auto-compaction mode, and its period or revision retention.
     fn auto_compaction_fields(&self) -> (&'static str, Option<String>, Option<i64>) {
         match self.config.auto_compaction {
             Some(Policy::Revision { retention }) => ("revision", None, Some(retention)),

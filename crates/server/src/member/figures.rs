@@ -1,46 +1,48 @@
-//! Numbers for metrics and for the driver: what was counted, and how things stand. Nothing in the member depends on them.
+//! Counters and gauges for metrics and for the driver. They do not affect the member's behavior.
 
 use super::Member;
 use std::collections::BTreeMap;
 use store::Counts;
 
-/// What the member itself counts.
+/// Event counters that the member maintains for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// Leases that ran out while this member led.
+    /// Number of leases that expired while this member was the leader.
     pub leases_expired: u64,
-    /// Keepalives that this leader granted.
+    /// Number of lease renewals that this member granted as the leader.
     pub leases_renewed: u64,
-    /// Rounds for linearizable reads that were answered late, or had to be asked again.
+    /// Number of ReadIndex requests that were slow or had to be retried.
     pub slow_reads: u64,
-    /// Reads that got no index in time.
+    /// Number of linearizable reads that timed out waiting for their read index.
     pub reads_failed: u64,
-    /// Clients' proposals that were given up.
+    /// Number of client proposals that were dropped or timed out.
     pub proposals_failed: u64,
-    /// Learners promoted while this member led.
+    /// Number of learners promoted while this member was the leader.
     pub promoted: u64,
 }
 
-/// A member at one moment.
+/// Point-in-time statistics of a member.
 #[derive(Clone, Copy, Debug)]
 pub struct Figures<'a> {
-    /// Since the store was opened.
+    /// Operation counts since the store was opened.
     pub counts: &'a Counts,
     pub tally: Tally,
-    /// Learners that were not promoted while this member led, by why.
+    /// Number of failed learner promotions while this member was the leader, by reason.
     pub unpromoted: &'a BTreeMap<String, u64>,
-    /// Bytes of the page store's file, and those of pages in use.
+    /// Size of the backend file in bytes.
     pub db_size: i64,
+    /// Size of the backend pages in use, in bytes.
     pub db_in_use: i64,
-    /// Proposals that wait.
+    /// Number of pending proposals.
     pub pending: usize,
-    /// Memory for changes that wait for the next checkpoint, and for those that one is writing. Bytes.
+    /// Memory used by changes that wait for the next backend flush, in bytes.
     pub overlay_bytes: usize,
+    /// Memory used by the changes that the running flush is writing, in bytes.
     pub frozen_bytes: usize,
 }
 
 impl<T> Member<T> {
-    /// How things stand.
+    /// Returns the member's current statistics.
     pub fn figures(&self) -> Figures<'_> {
         Figures {
             counts: self.store.counts(),

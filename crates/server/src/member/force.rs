@@ -1,39 +1,34 @@
-//! `--force-new-cluster`: a member goes on alone with what it has, when the others are lost for good (etcd
-//! `bootstrapWALFromSnapshot`).
+//! Implements `--force-new-cluster`, which turns a member into a single-member cluster after its peers are permanently lost (etcd `bootstrapWALFromSnapshot`).
 //!
 //! ```text
-//! log      … │ committed │ tail: perhaps │  →  … │ committed, with the tail │ this one becomes a voter │ all others removed
+//! WAL  … │ committed │ tail │  →  … │ committed, including the tail │ make this member a voter │ remove all others
 //! ```
-//! The log goes on with entries that remove all others; they count as committed. Ids of member and cluster stay. A learner is
-//! promoted first: a configuration without voters is none.
+//! Entries that remove all other members are appended and marked committed. The member and cluster IDs do not change. A learner is promoted first, because a configuration needs a voter.
 //!
-//! etcd drops the tail, what the log does not know to be committed. But a log learns of a commit with what follows it: after a
-//! power cut the last acknowledged writes are in the tail of every member. So it is kept. Who wrote what was never committed
-//! was told nothing, or that it may have happened. Only the removal of this very member, if the log does not know it to be
-//! committed, ends the tail.
+//! Go etcd discards the tail: the entries beyond the WAL's commit index. But the commit index is only synced with later writes, so after a power failure the last acknowledged writes are in every member's tail. The tail is therefore kept. This is safe because the client of an uncommitted write got either no response or an indeterminate one. The tail is truncated only at an entry that removes this member.
 
 use super::roll::Roll;
 use crate::Fatal;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, HardState};
 use wal::{Replay, Wal};
 
-/// What the log is read against.
+/// The member's identity and backend state, on top of which the WAL is replayed.
 pub(super) struct Known<'a> {
     pub own: u64,
     pub cluster: u64,
-    /// Of the local member, in case the log does not know it.
+    /// This member's peer URLs, used if the stored membership does not include it.
     pub peer_urls: &'a [String],
-    /// Configuration at `index`.
+    /// The raft configuration at `index`.
     pub conf: &'a ConfState,
-    /// The consistent index of the page store: up to here everything is committed.
+    /// The backend's consistent index. All entries up to it are committed.
     pub index: u64,
     pub removed: bool,
 }
 
-/// Makes the local member the only one of its cluster: in the log, durably, and in what was read of it.
+/// Makes this member the only member of its cluster, both durably in the WAL and in `replay`.
 ///
 /// # Errors
-/// This member was removed, its log can't be read, or the disk failed.
+/// This member was removed, a conf change cannot be decoded, or the disk failed.
 pub(super) fn new_cluster(wal: &mut Wal, replay: &mut Replay, known: &Known<'_>) -> Result<(), Fatal> {
     let (state, added) = plan(replay, known)?;
     if added.is_empty() && state == replay.hard_state {
@@ -58,7 +53,7 @@ pub(super) fn new_cluster(wal: &mut Wal, replay: &mut Replay, known: &Known<'_>)
     Ok(())
 }
 
-/// The hard state to go on with, and the entries to append behind what is committed.
+/// Returns the new hard state and the conf change entries to append after the committed entries.
 fn plan(replay: &Replay, known: &Known<'_>) -> Result<(HardState, Vec<Entry>), Fatal> {
     let mut roll = Roll::new(known.conf);
     let mut commit = replay.hard_state.commit.max(known.index);
@@ -75,8 +70,7 @@ fn plan(replay: &Replay, known: &Known<'_>) -> Result<(HardState, Vec<Entry>), F
     }
     if known.removed || roll.removed.contains(&known.own) {
         return Err(Fatal::new(format!(
-            "--force-new-cluster: member {:x} was removed from its cluster, so it can't go on alone: start one that was not \
-             removed, or restore a snapshot (etcdutl snapshot restore)",
+            "--force-new-cluster: member {:x} was removed from its cluster; use a member that was not removed, or restore a snapshot (etcdutl snapshot restore)",
             known.own
         )));
     }
@@ -131,7 +125,7 @@ mod tests {
         ConfState { voters: voters.to_vec(), learners: learners.to_vec(), ..ConfState::default() }
     }
 
-    /// Commit index, and the changes as `index kind id`.
+    /// Returns the planned commit index, and each planned conf change formatted as `index kind id`.
     fn planned(replay: &Replay, conf: &ConfState, index: u64) -> (u64, Vec<String>) {
         let known = Known { own: 1, cluster: 1, peer_urls: &[], conf, index, removed: false };
         let (state, added) = plan(replay, &known).unwrap();
@@ -150,7 +144,7 @@ mod tests {
             planned(&log, &conf(&[1, 2, 3], &[4]), 0),
             (7, vec!["5 RemoveNode 2".into(), "6 RemoveNode 3".into(), "7 RemoveNode 4".into()])
         );
-        // The page store may know more of what is committed than the hard state.
+        // The backend's consistent index may be ahead of the hard state's commit index.
         assert_eq!(planned(&log, &conf(&[1, 2], &[]), 3), (5, vec!["5 RemoveNode 2".into()]));
     }
 
@@ -164,7 +158,7 @@ mod tests {
     fn a_learner_becomes_a_voter_first() {
         let changes = vec!["1 AddNode 1".into(), "2 RemoveNode 2".into()];
         assert_eq!(planned(&replay(0, &[]), &conf(&[2], &[1]), 0), (2, changes));
-        // A promotion that is committed and not applied yet needs no other.
+        // A promotion that is committed but not yet applied is not repeated.
         let mut log = replay(1, &[Some((ConfChangeKind::AddNode, 1))]);
         log.entries[0].data = super::change(ConfChangeKind::AddNode, 1, store::promotion_json(1)).encode().into();
         assert_eq!(planned(&log, &conf(&[2], &[1]), 0), (2, vec!["2 RemoveNode 2".into()]));

@@ -1,12 +1,8 @@
-//! Proposals that wait for a leader: of this member's clients, and of peers that still believe that this member leads.
+//! Holds proposals until there is a leader. They come from local clients, or from peers that still consider this member the leader.
 //!
-//! etcd's raft drops both while leadership is handed over, and a peer's at any time without a leader; whoever proposed
-//! through a follower then waits for the whole request timeout, 7 s, though the cluster was without a leader for some
-//! milliseconds. Here they go to whoever leads next. To the proposer that looks like a slow network: an entry that arrives
-//! late is applied as any other, and a proposal is handed on once.
+//! Go etcd drops both kinds during a leadership transfer, and a peer's whenever there is no leader. A follower's client then waits out the 7 s request timeout, even if the gap lasted milliseconds. Here the proposals go to the next leader instead. Each is forwarded once, so the effect is that of a slow network.
 //!
-//! A leader's own proposals (revocations, checkpoints of leases, versions) don't wait for its successor: they are right only
-//! in the term of the leader that thought of them. What a member without a leader proposes itself waits as clients' do.
+//! A leader's internal proposals (lease revocations, lease checkpoints, versions) are not held for its successor, because they are valid only in that leader's term. Internal proposals made while there is no leader are held like client proposals.
 
 use super::Member;
 use api::raft::{ConfChange, Message, MessageType};
@@ -14,22 +10,21 @@ use bytes::Bytes;
 use raft::Role;
 use std::collections::{BTreeSet, VecDeque};
 
-/// What peers' proposals may take here, bytes. Those past it are lost, as any message may be. Members' own clients have
-/// credits.
+/// Maximum total size of peer proposals held while there is no leader, in bytes. Further ones are dropped, which raft tolerates. Local clients are limited separately by admission control.
 const PEERS_BYTES_MAX: usize = 16 << 20;
-/// The same in messages: empty ones count too.
+/// Maximum number of peer proposals held while there is no leader. Unlike the size limit, it also bounds empty messages.
 const PEERS_MESSAGES_MAX: usize = 4096;
 
 #[derive(Debug)]
 enum Proposal {
-    /// Of a client here, by the id that its waiter has.
+    /// A local proposal: its request ID and encoded entry.
     Own(u64, Bytes),
-    /// Of membership, asked for here.
+    /// A membership change requested through this member.
     Change(Box<ConfChange>),
     Peer(Box<Message>),
 }
 
-/// In the order in which they came.
+/// Proposals that wait for a leader, in arrival order.
 #[derive(Debug, Default)]
 pub struct Held {
     proposals: VecDeque<Proposal>,
@@ -39,7 +34,7 @@ pub struct Held {
 }
 
 impl Held {
-    /// Of this member's clients' proposals, bytes.
+    /// Returns the total size of the held local proposals, in bytes.
     pub fn own_bytes(&self) -> usize {
         self.own_bytes
     }
@@ -59,19 +54,19 @@ fn size(message: &Message) -> usize {
 }
 
 impl<T> Member<T> {
-    /// Nobody takes proposals: no leader is known, or this one is handing over.
+    /// Returns whether raft would drop proposals, because no leader is known or this leader is transferring leadership.
     pub(super) fn is_between_leaders(&self) -> bool {
         let status = self.raft.basic_status();
         status.leader == 0 || status.role == Role::Leader && status.transferee != 0
     }
 
-    /// Keeps a client's proposal until somebody leads; its deadline goes on.
+    /// Holds a local proposal until there is a leader. Its deadline is not extended.
     pub(super) fn hold(&mut self, id: u64, data: Bytes) {
         self.held.own_bytes += data.len();
         self.held.proposals.push_back(Proposal::Own(id, data));
     }
 
-    /// Keeps a change of membership until somebody leads, unless there is another one.
+    /// Holds a membership change until there is a leader. Returns `false` if another one is already held.
     pub(super) fn hold_change(&mut self, change: &ConfChange) -> bool {
         let is_first = !self.held.proposals.iter().any(|held| matches!(held, Proposal::Change(_)));
         if is_first {
@@ -80,7 +75,7 @@ impl<T> Member<T> {
         is_first
     }
 
-    /// Keeps a peer's message if it is a proposal that nobody would take now; else gives it back.
+    /// Holds a peer's message if it is a proposal that raft would drop during a leader change. Otherwise returns the message.
     pub(super) fn hold_peers(&mut self, message: Message) -> Option<Message> {
         if message.kind != MessageType::MsgProp || !self.is_between_leaders() || self.is_leaderless() {
             return Some(message);
@@ -89,7 +84,7 @@ impl<T> Member<T> {
         None
     }
 
-    /// Somebody leads again.
+    /// Submits the held proposals if there is a leader again.
     pub(super) fn submit_held(&mut self) {
         if self.held.proposals.is_empty() || self.is_between_leaders() {
             return;
@@ -97,19 +92,19 @@ impl<T> Member<T> {
         for proposal in std::mem::take(&mut self.held).proposals {
             match proposal {
                 Proposal::Own(id, data) if self.pending.contains(id) => self.submit_known(id, data),
-                // Its client was told that its time is over.
+                // The request has already timed out.
                 Proposal::Own(..) => {}
                 Proposal::Change(change) => self.submit_change(*change),
                 Proposal::Peer(message) if !self.takes_entries(&message) => {}
                 Proposal::Peer(message) => {
-                    // As if it had come now: a follower passes it on.
+                    // Treat the proposal as newly received, so a follower forwards it to the leader.
                     let _refused = self.raft.step(*message);
                 }
             }
         }
     }
 
-    /// Fails the requests that wait for a leader and whose ticket satisfies `is_canceled`.
+    /// Fails the requests that wait for a leader and whose responder satisfies `is_canceled`.
     ///
     /// As in Go etcd, a write or membership change that its client gave up on during an outage is then not proposed
     /// when the outage ends. The driver calls this before each tick.
@@ -118,7 +113,7 @@ impl<T> Member<T> {
         for proposal in &proposals {
             match proposal {
                 Proposal::Own(id, _) if self.pending.ticket(*id).is_some_and(&is_canceled) => {
-                    let waiter = self.pending.take(*id).expect("a proposal with a ticket is pending");
+                    let waiter = self.pending.take(*id).expect("a proposal with a responder is pending");
                     self.abandon(waiter, api::Error::Timeout);
                 }
                 Proposal::Change(change) if self.membership.ticket(change.id).is_some_and(&is_canceled) => {

@@ -1,15 +1,10 @@
-//! Database snapshots between members: those sent to followers that are too far behind, and the one that a leader sends.
+//! Sends database snapshots to lagging followers, and installs those received from the leader.
 //!
-//! A leader's MsgSnap becomes a *merged* snapshot (reference/peer-protocol.md section 5): the image of the page store right
-//! after a checkpoint, and an envelope that says which index, term and members it is of. From the moment that the image is of
-//! until the follower has passed it, the log in memory is not shortened: the follower wants what comes behind.
+//! The leader turns raft's `MsgSnap` into a *merged* snapshot (etcd `snapshot_merge.go`): a copy of the backend right after a flush, plus a raft snapshot with its index, term and membership. The in-memory raft log is not compacted until the follower has caught up, because the follower needs the subsequent entries.
 //!
-//! A follower's transport has stored the image as `INDEX.snap.db` before raft hears of it. When the log holds the snapshot,
-//! the image takes the database's place: a job like a checkpoint, which takes as long as reading all keys. A crash in between is
-//! settled at the next start: the log's newest snapshot is above the database, and the image is there. So peers are told at once
-//! what the log holds, votes and the entries behind the snapshot, and a cluster that needs this member goes on; only this
-//! member's own raft hears of it when the database is there, and what is to be applied waits. Reads are answered from the
-//! database before, meanwhile.
+//! On the follower, the transport saves the database as `INDEX.snap.db` before raft sees the message. Once the WAL records the snapshot, a background job replaces the backend with that file and reads all its keys. After a crash in between, the next start finds the WAL snapshot record ahead of the backend and finishes the installation.
+//!
+//! Votes and append acknowledgments can therefore go to peers during the installation, so a cluster that needs this member for quorum stays available. Only acknowledgments to the local raft node, and therefore apply, wait for the new backend. Reads use the old one until then.
 
 use super::checkpoint::CheckpointJob;
 use super::{Member, Output};
@@ -22,19 +17,17 @@ use std::path::PathBuf;
 use store::Store;
 use store::lessor::Lessor;
 
-/// The log is kept for so long for a follower that got a snapshot and is not heard of, or that has another leader by now (etcd
-/// `releaseDelayAfterSnapshot`, there for all).
+/// How long to retain the raft log for a follower that received a database snapshot but is unresponsive or has a new leader. Go etcd's `releaseDelayAfterSnapshot` applies to every follower.
 pub const RELEASE_DELAY_MS: u64 = 30_000;
 
-/// The log in memory is looked at each time that so many entries were applied (etcd `memorySnapshotCount`).
+/// Number of applied entries between compactions of the in-memory raft log (etcd `memorySnapshotCount`).
 pub const RELEASE_ENTRIES: u64 = 100;
-/// Memory that applied entries may take, bytes. etcd has no such limit: 5000 entries of 1 MiB are 5 GiB there.
+/// Memory limit for applied entries in the raft log, in bytes. Go etcd has no such limit, so 5000 entries of 1 MiB use 5 GiB.
 const LOG_BYTES: usize = 256 << 20;
-/// … while a follower is about to want them. Past it the follower will need another snapshot, which is better than a leader
-/// without memory.
+/// Memory limit for the raft log, in bytes, while it is retained for a follower that is receiving a database snapshot. Beyond it the follower needs another snapshot, which is better than the leader running out of memory.
 const HELD_LOG_BYTES: usize = 1 << 30;
 
-/// Where the member's files are.
+/// The disk, paths and options needed to open the member's files.
 #[derive(Clone, Debug)]
 pub struct Files {
     pub disk: SharedDisk,
@@ -43,28 +36,28 @@ pub struct Files {
 }
 
 impl Files {
-    /// Where the transport leaves a leader's database.
+    /// Returns the path at which the transport saves the database snapshot with this index.
     fn image(&self, index: u64) -> PathBuf {
         self.layout.snap.join(image_name(index))
     }
 }
 
-/// Snapshots to peers.
+/// Tracks the database snapshots that are being sent to peers.
 #[derive(Debug, Default)]
 pub struct Snapshots {
-    /// Peers that need one, and raft's message to each; its own snapshot is replaced.
+    /// Raft's `MsgSnap` for each peer that needs a database snapshot. Its raft snapshot is replaced when the flush starts.
     wanted: BTreeMap<u64, Message>,
-    /// Those that the running checkpoint is for.
+    /// Snapshot messages to send when the running flush finishes.
     frozen: Vec<Message>,
-    /// Those that were sent, by peer, until the peer has passed them.
+    /// Sent snapshots by peer ID, tracked until the peer has caught up.
     sent: BTreeMap<u64, Sent>,
 }
 
-/// A snapshot that a peer has not passed yet.
+/// A database snapshot sent to a peer that has not caught up yet.
 #[derive(Debug)]
 struct Sent {
     index: u64,
-    /// When the log is no longer kept for it, ms; `None` while it is on its way.
+    /// Time until which the raft log is retained for the peer; `None` during the transfer.
     until_ms: Option<u64>,
 }
 
@@ -73,14 +66,14 @@ impl Snapshots {
         !self.wanted.is_empty()
     }
 
-    /// A checkpoint begins: the images will be what is frozen now, and `envelope` says what that is.
+    /// Assigns the requested snapshots to the flush that is starting. `envelope` is the raft snapshot that describes the flushed state.
     pub fn frozen(&mut self, envelope: Option<Snapshot>) {
         let Some(envelope) = envelope else { return };
         let wanted = std::mem::take(&mut self.wanted).into_values();
         self.frozen.extend(wanted.map(|message| Message { snapshot: Some(envelope.clone()), ..message }));
     }
 
-    /// The checkpoint came to nothing.
+    /// Requeues the snapshot requests of a flush that failed.
     pub fn thawed(&mut self) {
         let frozen = std::mem::take(&mut self.frozen);
         for message in frozen {
@@ -88,17 +81,17 @@ impl Snapshots {
         }
     }
 
-    /// Whether the log must go on from where a snapshot ends. Raft knows of a snapshot from the moment that it wants one.
+    /// Returns whether the raft log must be retained so that a follower can continue after its snapshot. This starts as soon as raft requests the snapshot.
     fn hold_log(&self) -> bool {
         self.are_wanted() || !self.frozen.is_empty() || !self.sent.is_empty()
     }
 
-    /// What a leader of another term wanted is nobody's business any more.
+    /// Drops the snapshot requests that were not made in the current leader term.
     pub fn follow_leadership(&mut self, leads: Option<u64>) {
         self.wanted.retain(|_, message| Some(message.term) == leads);
     }
 
-    /// Forgets those for members that are gone: nobody reports how their transfers ended.
+    /// Drops the snapshots for removed members, because the transport never reports the outcome of those transfers.
     fn retain(&mut self, is_member: impl Fn(u64) -> bool) {
         self.wanted.retain(|peer, _| is_member(*peer));
         self.frozen.retain(|message| is_member(message.to));
@@ -106,15 +99,15 @@ impl Snapshots {
     }
 }
 
-/// The name under which the transport leaves a leader's image.
+/// Returns the file name under which the transport saves a received database snapshot.
 pub fn image_name(index: u64) -> PathBuf {
     format!("{index:016x}.snap.db").into()
 }
 
-/// Moves the image of a leader's snapshot to the database's place.
+/// Renames the received database snapshot over the backend file.
 ///
 /// # Errors
-/// There is none, or the disk failed.
+/// The snapshot file is missing, or the disk failed.
 pub fn adopt_image(files: &Files, index: u64) -> Result<(), Fatal> {
     let Files { disk, layout, .. } = files;
     let image = files.image(index);
@@ -128,15 +121,14 @@ pub fn adopt_image(files: &Files, index: u64) -> Result<(), Fatal> {
     disk.sync_dir(&layout.snap).map_err(failed)
 }
 
-/// A leader's database that is to take the place of ours. Opening it reads all its keys: not a thing for the core's thread,
-/// which has heartbeats to answer.
+/// A job that replaces the backend with the leader's database snapshot. Opening the database reads all keys, so the job runs off the core thread, which must keep responding to heartbeats.
 #[derive(Debug)]
 pub struct Install {
     files: Files,
     metadata: SnapshotMetadata,
 }
 
-/// … and that is open now.
+/// A database snapshot that has replaced the backend file and has been opened.
 #[derive(Debug)]
 pub struct Installed {
     store: Store,
@@ -148,10 +140,10 @@ impl Install {
         self.metadata.index
     }
 
-    /// Moves the image to the database's place and opens it.
+    /// Renames the database snapshot over the backend file and opens it.
     ///
     /// # Errors
-    /// There is none, it is of another index, or the disk failed.
+    /// The snapshot file is missing or has the wrong consistent index, or the disk failed.
     pub fn run(self) -> Result<Installed, Fatal> {
         let Install { files, metadata } = self;
         failpoint::point!("applyBeforeOpenSnapshot");
@@ -160,8 +152,7 @@ impl Install {
         let index = store.consistent_index();
         if index != metadata.index {
             return Err(Fatal::new(format!(
-                "the leader's database is of index {index}, its snapshot of {}: this member can't go on; remove it, clear its \
-                 data directory and add it again",
+                "the leader's database snapshot has consistent index {index}, but its raft snapshot has index {}; remove this member, clear its data directory and add it again",
                 metadata.index
             )));
         }
@@ -173,12 +164,12 @@ impl Install {
 }
 
 impl<T> Member<T> {
-    /// Raft wants a peer to have a snapshot.
+    /// Queues raft's request to send a snapshot to a peer.
     pub(super) fn want_snapshot(&mut self, message: Message) {
         self.snapshots.wanted.insert(message.to, message);
     }
 
-    /// A checkpoint is durable: its image goes to those it was made for.
+    /// Sends database snapshots to the peers that waited for the flush that just finished.
     pub(super) fn send_snapshots(&mut self) {
         for message in std::mem::take(&mut self.snapshots.frozen) {
             let index = message.snapshot.as_ref().map_or(0, |snapshot| snapshot.metadata.index);
@@ -187,13 +178,12 @@ impl<T> Member<T> {
         }
     }
 
-    /// Whether the transport has left it. To install one that is not there would end this member.
+    /// Returns whether the database snapshot file for `index` exists. Installing a missing one would be fatal.
     pub(super) fn has_image(&self, index: u64) -> bool {
         self.files.disk.exists(&self.files.image(index)).unwrap_or(true)
     }
 
-    /// Deletes a leader's database that is not about to be installed. Should a crash bring it back, the next start deletes it. (The
-    /// driver's disk gives its room back bit by bit, elsewhere.)
+    /// Deletes a received database snapshot unless it is about to be installed. If a crash undoes the deletion, the next start repeats it. In production, the disk space is freed incrementally in the background.
     pub(super) fn drop_unwanted_image(&self, index: u64) {
         let is_wanted = self.applied.index() < index && self.raft.basic_status().hard_state.commit >= index;
         if !is_wanted && let Err(e) = self.files.disk.remove_file(&self.files.image(index)) {
@@ -209,24 +199,23 @@ impl<T> Member<T> {
         }
     }
 
-    /// Members changed.
+    /// Stops tracking snapshots for members that have been removed.
     pub(super) fn forget_snapshots_of_others(&mut self) {
         let store = &self.store;
         self.snapshots.retain(|peer| !store.is_removed(peer));
     }
 
-    /// Forgets snapshots that their followers have passed. One that answers but is not there yet still installs: that takes as
-    /// long as reading all keys.
+    /// Stops tracking snapshots whose followers have caught up. A follower that is active but still behind gets more time, because installing a snapshot reads all its keys.
     fn follow_snapshots(&mut self) {
         if self.snapshots.sent.is_empty() {
             return;
         }
         let (now_ms, kept_ms) = (self.now_ms, self.now_ms + self.config.release_delay_ms);
         let last = self.raft.last_index();
-        // Only a leader knows how far they are.
+        // Only the leader knows the followers' progress.
         for (peer, progress) in self.raft.progress().filter(|_| self.leads.is_some()) {
             let Some(sent) = self.snapshots.sent.get_mut(&peer) else { continue };
-            // One that installs it stores what comes behind for as long as it has memory for that.
+            // Passing the snapshot index is not enough: a follower that is still installing appends later entries only up to its memory limit.
             if progress.match_index >= sent.index && progress.match_index + self.config.catchup_entries >= last {
                 sent.until_ms = Some(now_ms);
             } else if progress.recent_active {
@@ -236,13 +225,12 @@ impl<T> Member<T> {
         self.snapshots.sent.retain(|_, sent| sent.until_ms.is_none_or(|until_ms| until_ms > now_ms));
     }
 
-    /// Shortens the log in memory, unless a follower is about to want it. What is applied is in it for followers alone;
-    /// those that need more get the database, and raft is told from where they go on.
+    /// Compacts the in-memory raft log, unless a follower needs it after a snapshot. Applied entries are kept only for followers; one that needs compacted entries gets a database snapshot instead.
     pub(super) fn tick_log_release(&mut self) {
         self.follow_snapshots();
         let held = self.snapshots.hold_log() && self.raft.storage().bytes() <= HELD_LOG_BYTES;
         let (index, storage) = (self.applied.index(), self.raft.storage());
-        // After a start the page store may be ahead of what raft has handed out: that is still to come by.
+        // After a restart the backend can be ahead of raft's applied index. Do not compact entries that raft has yet to deliver.
         let replayed = self.raft.basic_status().applied >= index;
         let last_v2 = self.checkpointing.last_v2;
         let is_long = index >= storage.snapshot().metadata.index + self.config.release_entries
@@ -256,14 +244,14 @@ impl<T> Member<T> {
         storage.compact_behind(index, keep, LOG_BYTES);
     }
 
-    /// Has a leader's database put in the place of ours. Not while another job runs: it may write to the present one.
+    /// Starts the job that installs the leader's database snapshot. No other job may be running, because it could write to the old backend.
     pub(super) fn start_install(&mut self, metadata: SnapshotMetadata) {
         self.log_incoming_snapshot(&metadata, "applying snapshot");
         let files = self.files.clone();
         self.start_job(|snapshotter| CheckpointJob::install(Install { files, metadata }, snapshotter));
     }
 
-    /// The leader's database is open: it takes over.
+    /// Switches to the store that was opened from the leader's database snapshot.
     pub(super) fn installed(&mut self, done: Installed) {
         let Installed { mut store, metadata } = done;
         store.set_identity(self.cluster_id, self.member_id);
@@ -271,7 +259,7 @@ impl<T> Member<T> {
         store.count_on(self.store.counts());
         store.inherit_logins(self.applied.auth());
         self.store = store;
-        // Looked at with the next checkpoint.
+        // The next flush checks the free space again.
         (self.store_room, self.checkpointing.again_ms) = (true, None);
         self.follow_installed(&metadata);
         self.settle_installed();

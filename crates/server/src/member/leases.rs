@@ -1,5 +1,4 @@
-//! Leases' clocks: keepalives, expiry, checkpoints (reference/semantics.md section 8). What leases *are* belongs to
-//! the store; who is alive is decided here, by the leader, on the member's own clock.
+//! Lease timing: keepalives, expiry and lease checkpoints. The store holds the replicated lease state. The leader decides here, using its own clock, when a lease expires.
 
 use super::{Internal, Member, Output, Waiter};
 use crate::{Request, Response, Who, access};
@@ -8,22 +7,22 @@ use api::raft::EntryKind;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use store::lessor::Renewal;
 
-/// Expired leases are looked for this often (etcd: 500 ms) …
+/// Interval between scans for expired leases, as in Go etcd.
 const EXPIRY_INTERVAL_MS: u64 = 500;
-/// … at most this many a round …
+/// Maximum number of expired leases queued for revocation.
 const EXPIRY_BATCH: usize = 500;
-/// … with this many revocations under way.
+/// Maximum number of concurrent proposals that revoke expired leases.
 const REVOKES_IN_FLIGHT: usize = 16;
-/// Bytes of an entry that grants or revokes, at most: it has little but a user's name, which is a key of the page store.
+/// Upper bound on the size of a lease grant or revoke entry, in bytes. Its only large field is the user name, which must fit in a backend key.
 const LEASE_ENTRY_MAX: usize = 64 << 10;
-/// At most this many leases in one checkpoint entry.
+/// Maximum number of leases in one lease checkpoint entry.
 const CHECKPOINT_BATCH: usize = 1000;
 
-/// Revocations under way and keepalives that wait for one.
+/// Tracks the revocation of expired leases, and the keepalives that wait for a revocation.
 #[derive(Debug)]
 pub struct Keeper<T> {
     next_ms: u64,
-    /// To be revoked, those that expired first in front.
+    /// IDs of the leases to revoke, in order of expiry.
     expired: VecDeque<i64>,
     revoking: usize,
     waiting: BTreeMap<i64, Vec<(T, Who)>>,
@@ -36,12 +35,12 @@ impl<T> Default for Keeper<T> {
 }
 
 impl<T> Keeper<T> {
-    /// A revocation was applied, or given up.
+    /// Records that a lease revocation was applied or failed.
     pub fn revoke_done(&mut self) {
         self.revoking = self.revoking.saturating_sub(1);
     }
 
-    /// Whether a revocation could be proposed now.
+    /// Returns whether an expired lease is queued and another revocation may be proposed.
     pub fn is_behind(&self) -> bool {
         self.revoking < REVOKES_IN_FLIGHT && !self.expired.is_empty()
     }
@@ -52,9 +51,9 @@ impl<T> Keeper<T> {
 }
 
 impl<T> Member<T> {
-    /// A leader that was deposed and does not know it would promise a TTL that its successor knows nothing of, and one that
-    /// has not applied all that is committed does not know the newest leases: both are found out as for a linearizable read
-    /// (etcd `ensureLeadership`, `waitAppliedIndex`).
+    /// Admits a LeaseKeepAlive or LeaseTimeToLive request. A follower forwards it to the leader.
+    ///
+    /// The leader treats it as a linearizable read (etcd `ensureLeadership`, `waitAppliedIndex`). Otherwise a deposed leader could grant a TTL that its successor does not know about, or a lagging leader could miss a new lease.
     pub(super) fn ask_lessor(&mut self, ticket: T, who: &Who, request: Request) -> Result<(), (T, api::Error)> {
         if self.leads.is_none() {
             if let Request::LeaseKeepAlive(r) = &request
@@ -72,7 +71,7 @@ impl<T> Member<T> {
         self.read(ticket, who, request)
     }
 
-    /// This member led when the last round of reads began, and has applied what was committed then.
+    /// Renews a lease. The caller must have confirmed leadership with ReadIndex and waited for that index to be applied.
     pub(super) fn keep_alive(&mut self, ticket: T, who: &Who, lease: i64) {
         if let Err(e) = access::check_renewal(who, lease, &self.applied, &mut self.looked) {
             return self.reply(ticket, Err(e));
@@ -89,7 +88,7 @@ impl<T> Member<T> {
             }
             Renewal::Unknown => self.answer_keep_alive(ticket, lease, 0),
             Renewal::Expired => self.leases.waiting.entry(lease).or_default().push((ticket, who.clone())),
-            // It was deposed just now: the next leader is asked.
+            // This member has just lost leadership, so forward to the new leader.
             Renewal::NotPrimary => self.forward_keep_alive(ticket, who.clone(), lease),
         }
     }
@@ -99,8 +98,7 @@ impl<T> Member<T> {
         self.out.push(Output::Forward { ticket, who, request });
     }
 
-    /// This member no longer leads. Whoever waits for the end of a lease may find that its successor goes on with it (etcd
-    /// `demotec`).
+    /// Demotes the lessor after losing leadership. Keepalives that waited for a revocation are forwarded, because the new leader may keep their lease alive (etcd `demotec`).
     pub(super) fn demote_lessor(&mut self) {
         self.lessor.demote();
         self.leases.expired.clear();
@@ -114,13 +112,13 @@ impl<T> Member<T> {
         self.reply(ticket, Ok(Response::LeaseKeepAlive(response)));
     }
 
-    /// As [`Member::keep_alive`].
+    /// Serves a LeaseTimeToLive request. As for [`Member::keep_alive`], leadership must have been confirmed with ReadIndex.
     pub(super) fn time_to_live(&mut self, ticket: T, who: &Who, request: &pb::LeaseTimeToLiveRequest) {
         let asked = Request::LeaseTimeToLive(*request);
         if self.leads.is_none() {
             return self.out.push(Output::Forward { ticket, who: who.clone(), request: asked });
         }
-        // Who may see the keys may have changed since it was asked.
+        // Authorize again, because permissions may have changed since the request was admitted.
         if let Err(e) = access::check_admission(who, &asked, &self.applied, &mut self.looked) {
             return self.reply(ticket, Err(e));
         }
@@ -151,7 +149,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// Looks for what expired.
+    /// Queues expired leases for revocation and proposes due lease checkpoints. Does nothing on a follower.
     pub(super) fn tick_leases(&mut self) {
         if self.leads.is_none() {
             return;
@@ -166,20 +164,18 @@ impl<T> Member<T> {
         }
     }
 
-    /// Proposes revocations of what expired, some with each turn. Only a leader does, and only into its own log: the
-    /// proposal can't outlive the leadership it rests on.
+    /// Proposes revocations for a limited number of expired leases. Only the leader does so, directly into its own log, so a revocation is never forwarded to a later leader.
     pub(super) fn propose_revocations(&mut self) {
         let mut regranted = None;
         while self.leads.is_some()
             && self.leases.is_behind()
             && let Some(id) = self.leases.expired.pop_front()
         {
-            // While it waited here its owner may have revoked it, and granted another of the same id.
+            // While the lease was queued, a client may have revoked it and granted a new one with the same ID.
             if !self.lessor.is_expired(id, self.now_ms) {
                 continue;
             }
-            // Or both wait in the log: behind them this revocation would end the new lease. Should they be refused, the lessor
-            // names the old one again.
+            // If unapplied entries revoke and regrant this ID, a later revocation would hit the new lease. If those entries fail, the lessor reports the old lease as expired again.
             if regranted.get_or_insert_with(|| self.regranted()).contains(&id) {
                 continue;
             }
@@ -190,12 +186,12 @@ impl<T> Member<T> {
         }
     }
 
-    /// Ids that are revoked and then granted by entries which are not applied yet.
+    /// Returns the lease IDs that unapplied entries revoke and then grant again.
     fn regranted(&self) -> BTreeSet<i64> {
         let (mut revoked, mut regranted) = (BTreeSet::new(), BTreeSet::new());
         let entries = self.raft.entries_after(self.applied.index()).into_iter();
         let requests = entries.filter(|entry| entry.kind == EntryKind::Normal && entry.data.len() <= LEASE_ENTRY_MAX);
-        // What can't be read is for apply to judge.
+        // Skip entries that cannot be decoded; apply handles them.
         for request in requests.filter_map(|entry| api::wire::decode_entry(&entry.data).ok()) {
             revoked.extend(request.lease_revoke.map(|revoke| revoke.id));
             regranted.extend(request.lease_grant.map(|grant| grant.id).filter(|id| revoked.contains(id)));

@@ -1,7 +1,6 @@
-//! Changes of membership: who may be added, removed, moved and promoted (reference/semantics.md section 11).
+//! Membership changes (add, remove, update and promote) and leadership transfer requests.
 //!
-//! What is checked here protects the quorum before anything is proposed, as `--strict-reconfig-check` asks for; what
-//! members *are* is checked when the change is applied, by all members alike.
+//! The checks here run before a change is proposed and protect the quorum (`--strict-reconfig-check`). Every member validates the change itself, deterministically, when it is applied.
 
 use super::events::{duration_text, hex};
 use super::{Member, Output, request_timeout_ms};
@@ -12,15 +11,14 @@ use api::raft::{ConfChange, ConfChangeKind};
 use raft::Role;
 use std::collections::BTreeMap;
 
-/// A peer counts as connected when it has been so for this long (etcd `HealthInterval`).
+/// How long a peer must have been connected to count as healthy (etcd `HealthInterval`).
 const HEALTHY_MS: u64 = 5000;
-/// A learner is ready when it has this part of the leader's log, in percent (etcd `readyPercentThreshold`).
+/// Percentage of the leader's log that a learner must have before it can be promoted (etcd `readyPercentThreshold`).
 pub(super) const READY_PERCENT: u64 = 90;
-/// Membership calls have no deadline of the server's own in etcd. A change that raft dropped would be waited for without
-/// end; after so long its caller is told.
+/// Timeout for membership changes. Go etcd has no server-side timeout for them, so a client would wait forever for a change that raft dropped.
 const CHANGE_WAIT_MS: u64 = 60_000;
 
-/// A caller that waits for a change.
+/// A client request that waits for its membership change to be applied.
 #[derive(Debug)]
 pub struct Changing<T> {
     ticket: T,
@@ -38,17 +36,17 @@ enum Change {
     Promote,
 }
 
-/// What is known of peers and of who waits for changes.
+/// Peer connectivity, and the pending membership and leadership transfer requests.
 #[derive(Debug)]
 pub struct Membership<T> {
     waiting: BTreeMap<u64, Changing<T>>,
-    /// Since when the transport is connected to each peer; the driver's clock, ms.
+    /// Time at which each connected peer became active, in milliseconds of the driver's clock.
     active_since: BTreeMap<u64, u64>,
-    /// Callers that wait for another leader: who it is to be, and until when.
+    /// MoveLeader requests that wait for their target to become the leader.
     moving: Vec<Moving<T>>,
-    /// Promotions that wait for the learner's outstanding acknowledgements.
+    /// Promotions that wait for the learner's outstanding acknowledgments.
     promoting: Vec<Promoting<T>>,
-    /// How often a learner was not promoted, by why; there are only a few reasons.
+    /// Number of failed learner promotions by reason. The set of reasons is small.
     pub(super) unpromoted: BTreeMap<String, u64>,
 }
 
@@ -86,12 +84,12 @@ impl<T> Membership<T> {
         self.waiting.get(&id).is_some_and(|changing| changing.deadline_ms <= now_ms)
     }
 
-    /// Returns the ticket of the client that waits for conf change `id`.
+    /// Returns the responder of the client that waits for conf change `id`.
     pub(super) fn ticket(&self, id: u64) -> Option<&T> {
         self.waiting.get(&id).map(|changing| &changing.ticket)
     }
 
-    /// By etcd's own texts, which clients are not told.
+    /// Counts a failed promotion. The metric label is Go etcd's internal error text, which differs from what clients see.
     fn count_unpromoted(&mut self, why: &api::Error) {
         let text = match why {
             api::Error::MemberNotFound => "membership: ID not found",
@@ -111,7 +109,7 @@ impl<T> Membership<T> {
     }
 }
 
-/// Voters that make a majority of so many.
+/// Returns the size of a majority of `voters`.
 fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
@@ -119,13 +117,12 @@ fn quorum(voters: usize) -> usize {
 type Refused<T> = (T, api::Error);
 
 impl<T> Member<T> {
-    /// Since when the transport is connected to each peer; the driver's clock, ms. Peers that it is not connected to are
-    /// left out. Told with every tick.
+    /// Sets the time at which each connected peer became active, in milliseconds of the driver's clock. Disconnected peers are omitted. The driver calls this on every tick.
     pub fn set_active(&mut self, since_ms: BTreeMap<u64, u64>) {
         self.membership.active_since = since_ms;
     }
 
-    /// A call that changes membership. URLs are checked and sorted already.
+    /// Admits a membership change request. Its URLs must already be validated and sorted.
     pub(super) fn change_membership(&mut self, ticket: T, who: &Who, request: Request) -> Result<(), Refused<T>> {
         let outcome = match &request {
             Request::MemberAdd(r) => self.plan_add(r),
@@ -135,7 +132,7 @@ impl<T> Member<T> {
                 let deadline_ms = self.now_ms + self.config.tick_ms * self.config.election_ticks;
                 return self.promote(Promoting { ticket, who: who.clone(), id: r.id, deadline_ms });
             }
-            other => return Err((ticket, api::Error::Other(format!("not a change of membership: {other:?}").into()))),
+            other => return Err((ticket, api::Error::Other(format!("internal error: not a membership change: {other:?}").into()))),
         };
         match outcome {
             Ok((what, change)) => self.propose_change(ticket, what, change),
@@ -184,21 +181,20 @@ impl<T> Member<T> {
         Ok(())
     }
 
-    /// Whether a leader takes changes. Until it has applied all that it was elected with, it drops them without a word: an entry of
-    /// its term comes behind those.
+    /// Returns whether the leader accepts conf changes. A new leader silently drops them until it has applied all entries from earlier terms, which is certain once an entry of its own term is applied.
     fn takes_changes(&self) -> bool {
         let status = self.raft.basic_status();
         !self.is_between_leaders() && self.raft.term(status.applied) == Some(status.hard_state.term)
     }
 
-    /// Proposes a change if somebody still waits for it; while leaders change, once somebody leads.
+    /// Proposes a conf change if its client is still waiting. During a leader change, holds it for the new leader.
     pub(super) fn submit_change(&mut self, change: ConfChange) {
         if !self.membership.waiting.contains_key(&change.id) {
             return;
         }
         let is_taken = match self.takes_changes() {
             true => self.raft.propose_conf_change(&change).is_ok(),
-            // Of several a leader would take the first alone; and each was found to be safe without the others.
+            // Hold at most one change. The leader would accept only the first, and each passed the quorum checks without the others.
             false => self.hold_change(&change),
         };
         if !is_taken {
@@ -206,7 +202,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// A change that no log has.
+    /// Fails a membership request whose conf change was never appended to a raft log.
     pub(super) fn refuse_change(&mut self, id: u64, why: api::Error) {
         if let Some(changing) = self.membership.waiting.remove(&id) {
             self.reply(changing.ticket, Err(why));
@@ -223,7 +219,7 @@ impl<T> Member<T> {
 
     fn plan_remove(&self, id: u64) -> Result<(Change, ConfChange), api::Error> {
         self.check_remove(id)?;
-        // No member could go on behind that entry, with checks or without.
+        // Never remove the last voter, even without `--strict-reconfig-check`, because the cluster could not continue.
         if self.voters().iter().map(|m| m.id).eq([id]) {
             return Err(api::Error::MemberNotEnoughStarted);
         }
@@ -239,7 +235,7 @@ impl<T> Member<T> {
         self.check_learner_ready(id)?;
         let voters = self.voters();
         let started = voters.iter().filter(|m| !m.name.is_empty()).count();
-        // The learner counts among the voters to be, and as started.
+        // Count the learner as a started voter in the new configuration.
         if self.config.strict_reconfig_check && started + 1 < quorum(voters.len() + 1) {
             return Err(api::Error::MemberNotEnoughStarted);
         }
@@ -250,17 +246,17 @@ impl<T> Member<T> {
         self.applied.members().into_iter().filter(|m| !m.is_learner).collect()
     }
 
-    /// Voters that this member has been connected to for a while, itself included.
+    /// Counts the voters that have been connected for at least `HEALTHY_MS`, including this member.
     pub(super) fn healthy(&self, voters: &[pb::Member]) -> usize {
         self.connected(voters, self.now_ms.saturating_sub(HEALTHY_MS))
     }
 
-    /// Members that this one has been connected to since then, itself included.
+    /// Counts the members that have been connected since `since_ms`, including this member.
     pub(super) fn connected(&self, members: &[pb::Member], since_ms: u64) -> usize {
         members.iter().filter(|m| m.id == self.member_id || self.is_connected(m.id, since_ms)).count()
     }
 
-    /// Whether the transport has been connected to a peer since then.
+    /// Returns whether `peer` has been connected continuously since `since_ms`.
     pub(super) fn is_connected(&self, peer: u64, since_ms: u64) -> bool {
         self.membership.active_since.get(&peer).is_some_and(|active_ms| *active_ms <= since_ms)
     }
@@ -291,7 +287,7 @@ impl<T> Member<T> {
         if rest.iter().filter(|m| !m.name.is_empty()).count() < quorum(rest.len()) {
             return Err(api::Error::MemberNotEnoughStarted);
         }
-        // Who is down is no part of the quorum that serves now.
+        // Removing a member that is down cannot break the active quorum.
         if id != self.member_id && !self.membership.active_since.contains_key(&id) {
             return Ok(());
         }
@@ -301,7 +297,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// What only a leader knows.
+    /// Checks that the learner has caught up enough to be promoted. Only the leader has this information.
     fn check_learner_ready(&self, id: u64) -> Result<(), api::Error> {
         let matched = |of: u64| self.raft.progress().find(|(id, _)| *id == of).map(|(_, p)| p.match_index);
         let Some(learner) = matched(id) else { return Err(api::Error::MemberNotFound) };
@@ -312,7 +308,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// A change was applied, or found to be against the rules.
+    /// Responds to the client whose conf change was applied, or was rejected at apply time.
     pub(super) fn settle_conf_change(&mut self, id: u64, outcome: Result<(), api::Error>) {
         let Some(Changing { ticket, what, subject, .. }) = self.membership.waiting.remove(&id) else { return };
         if outcome.is_ok() {
@@ -333,7 +329,7 @@ impl<T> Member<T> {
     }
 
     fn changed(&self, what: Change) -> Response {
-        // As Go's: without a revision.
+        // As in Go etcd, membership responses have no revision in the header.
         let header = Some(pb::ResponseHeader { revision: 0, ..self.applied.header() });
         let members = self.store.members();
         match what {
@@ -363,7 +359,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// Hands leadership to a voter; the caller waits until it leads.
+    /// Starts a leadership transfer to the voter `target`. The response is sent once it is the leader.
     pub(super) fn move_leader(&mut self, ticket: T, target: u64) -> Result<(), Refused<T>> {
         if self.raft.leader() != self.member_id {
             return Err((ticket, api::Error::NotLeader));
@@ -386,7 +382,7 @@ impl<T> Member<T> {
         Ok(())
     }
 
-    /// Answers who waited for the leader there is now, or for too long.
+    /// Responds to the MoveLeader requests that have succeeded or timed out.
     pub(super) fn settle_moves(&mut self) {
         let (leader, now_ms) = (self.raft.leader(), self.now_ms);
         let over = |moving: &mut Moving<T>| moving.target == leader || moving.deadline_ms <= now_ms;

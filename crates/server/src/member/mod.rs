@@ -1,12 +1,11 @@
-//! The member: consensus, the clients that wait, leases' clocks, and everything that has to be decided in one place.
+//! The member state machine. It owns raft, pending client requests, lease timers and all other decisions that must be serialized.
 //!
-//! [`Member::call`] admits a request; [`Member::tick`] tells the time; [`Member::turn`] carries everything that is
-//! queued through log, sync, commit and apply, and puts what follows into the outbox. Invariants:
+//! [`Member::call`] admits a request and [`Member::tick`] advances the clock. [`Member::step`] moves queued work through append, commit and apply, and puts the results in the outbox. Invariants:
 //!
-//! * Entries are applied only when committed **and** locally durable: consistent index ≤ end of the log.
-//! * No reply and no event leaves before its entry is durable.
-//! * At most one checkpoint is under way; `.snap` and log release follow a checkpoint, in that order.
-//! * A revocation is proposed only by a leader into its own log; apply never judges it again.
+//! * Entries are applied only when committed **and** locally durable, so consistent index ≤ last WAL index.
+//! * No reply or watch event is sent before its entry is durable.
+//! * At most one backend flush runs at a time. The flush precedes the `.snap` file, which precedes the release of WAL segments.
+//! * Only the leader proposes to revoke an expired lease, and only into its own log. Apply does not check the expiry again.
 
 mod admit;
 mod boot;
@@ -46,74 +45,67 @@ use std::sync::Arc;
 use store::lessor::Lessor;
 use store::{Applied, Change, Store};
 
-/// How a member runs; times in milliseconds.
+/// Configuration of a member. Times are in milliseconds.
 #[derive(Clone, Debug)]
 pub struct Config {
     pub name: String,
     pub client_urls: Vec<String>,
-    /// One tick; also the heartbeat interval.
+    /// Duration of a raft tick, which is also the heartbeat interval.
     pub tick_ms: u64,
     pub election_ticks: u64,
-    /// Asks for votes without a new term first, so that a member that returns disturbs nobody.
+    /// Enables raft's pre-vote phase, so that a rejoining member does not disrupt the cluster.
     pub pre_vote: bool,
-    /// Seeds the randomised election timeout.
+    /// Seed for the randomized election timeout.
     pub seed: u64,
-    /// Applied entries between `.snap` files.
+    /// Number of applied entries that triggers a new `.snap` file.
     pub snapshot_count: u64,
-    /// Entries kept in memory behind a snapshot.
+    /// Number of raft entries kept in memory after a raft snapshot, so that slow followers can catch up.
     pub catchup_entries: u64,
-    /// The log in memory is looked at each time that so many entries were applied, 1 or more ([`RELEASE_ENTRIES`]) …
+    /// Number of applied entries between compactions of the in-memory raft log; at least 1. See [`RELEASE_ENTRIES`].
     pub release_entries: u64,
-    /// … and left as it is for so long after a follower got a database, ms ([`RELEASE_DELAY_MS`]).
+    /// How long to postpone raft log compaction after sending a database snapshot to a follower. See [`RELEASE_DELAY_MS`].
     pub release_delay_ms: u64,
     pub max_snapshots: usize,
     pub max_wals: usize,
     pub max_request_bytes: usize,
     pub max_txn_ops: usize,
-    /// Bytes; ≤ 0 = no quota.
+    /// Backend size quota in bytes; 0 or less disables it.
     pub quota_bytes: i64,
     pub auto_compaction: Option<Policy>,
-    /// Revisions that a compaction looks at in `compaction_sleep_ms`, on average.
+    /// Average number of revisions that a compaction processes per `compaction_sleep_ms`.
     pub compaction_batch: usize,
     pub compaction_sleep_ms: u64,
-    /// Changes of membership that could cost the quorum are refused.
+    /// Rejects membership changes that could cause quorum loss.
     pub strict_reconfig_check: bool,
-    /// Gate `LeaseCheckpoint`: how often checkpoints of leases are made; `None`: never.
+    /// Interval between lease checkpoints (feature gate `LeaseCheckpoint`); `None` disables them.
     pub lease_checkpoint_ms: Option<u64>,
     pub choices: Choices,
-    /// A checkpoint starts when changes wait that will take so many bytes in the page store; they go to its end, so that
-    /// many small checkpoints cost as much as few large ones. Deletions, and what was replaced again, wait until all
-    /// changes together take four times as much memory …
+    /// Size of unflushed new records, in bytes, that triggers a backend flush. New records are appended, so frequent small flushes cost the same as a few large ones. Deletions and overwritten changes trigger a flush only when all unflushed changes use four times this much memory.
     pub checkpoint_bytes: usize,
-    /// … or the oldest change waits so long.
+    /// Maximum time that a change waits before a backend flush starts.
     pub checkpoint_ms: u64,
-    /// Changes that the page store lacks may take so much memory, and so may proposals that a majority of logs lack; beyond
-    /// it proposals are refused until they follow. Bytes.
+    /// Memory limit in bytes, applied separately to unflushed changes and to uncommitted proposals. New proposals are rejected while either exceeds it.
     pub unwritten_bytes: usize,
 }
 
-/// What operators may choose, and rarely do; the defaults are etcd's but for `fast_lease_keep_alive`.
+/// Feature gates and rarely changed settings. The defaults match Go etcd, except for `fast_lease_keep_alive`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Choices {
-    /// Gate `PriorityRequest`: clients' revocations are admitted at twice the gap between commit and apply at which other
-    /// proposals are refused.
+    /// Feature gate `PriorityRequest`: admits client lease revocations up to twice the apply backlog at which other proposals are rejected.
     pub priority_request: bool,
-    /// Gate `FastLeaseKeepAlive`: who renews a lease that the leader knows does not wait for what is not applied yet, and
-    /// may be told of a lease that somebody else was told is revoked (etcd issue 20615).
+    /// Feature gate `FastLeaseKeepAlive`: the leader renews a known lease without waiting to apply committed entries. A keepalive can then succeed after another client has seen the lease revoked (etcd issue 20615).
     pub fast_lease_keep_alive: bool,
-    /// A leader looks this often whether a downgrade has come to its end, ms; 0: never.
+    /// Interval at which the leader checks whether a downgrade has finished; 0 disables the check.
     pub downgrade_check_ms: u64,
-    /// A checkpoint starts when so many entries wait for one.
+    /// Number of unflushed entries that triggers a backend flush.
     pub checkpoint_entries: Option<u64>,
-    /// Maximum burst of extra checkpoints that start as soon as the member has applied its whole log; 0 disables them.
-    /// The allowance refills by one per [`Config::checkpoint_ms`]. Occasional writes therefore reach the backend file
-    /// promptly, as with Go etcd's 100 ms commits, while sustained writes are still batched.
+    /// Maximum burst of extra backend flushes that start as soon as the member has applied its whole log; 0 disables them. The allowance refills by one per [`Config::flush_interval_ms`]. Occasional writes therefore reach the backend file promptly, as with Go etcd's 100 ms commits, while sustained writes are still batched.
     pub idle_checkpoints: u64,
-    /// The page store is defragmented before the member starts if that frees so many bytes.
+    /// Defragments the backend at startup if that frees at least this many bytes.
     pub defragment_from: Option<u64>,
     /// Discard v2 keys, users and roles instead of refusing a directory or a leader's snapshot that has any.
     pub drop_v2_data: bool,
-    /// Keys that a request deletes before peers and clients get their turn; no flag says so, but simulations take few.
+    /// Maximum number of keys that a request deletes before the member yields to peers and clients. It has no flag; simulations lower it.
     pub keys_at_once: usize,
 }
 
@@ -127,55 +119,53 @@ impl Default for Choices {
             idle_checkpoints: 0,
             defragment_from: None,
             drop_v2_data: false,
-            // Some 20 ms.
+            // Deleting this many keys takes about 20 ms.
             keys_at_once: 10_000,
         }
     }
 }
 
-/// What a member wants done, in order.
+/// An action that the driver must carry out for the member. Outputs must be handled in order.
 #[derive(Debug)]
 pub enum Output<T> {
-    /// The answer of a call.
+    /// Send this result to the caller of a request.
     Reply { ticket: T, result: Outcome },
-    /// Run this read on the newest published [`Applied`], if [`crate::access::check_read`] allows it there: it is fresh
-    /// enough.
+    /// Run this read on the latest published [`Applied`], which is recent enough for it, after authorizing it with [`crate::access::check_read`].
     Read { ticket: T, who: Who, request: Request },
-    /// A batch was applied. Goes to readers before the replies that follow; to the watch hub in any case before the next
-    /// batch.
+    /// A batch of entries was applied. The new state must reach readers before the replies that follow are sent, and the watch hub before the next batch.
     Published { applied: Arc<Applied>, changes: Vec<Change> },
-    /// Run the job elsewhere and bring the result to [`Member::checkpointed`].
+    /// Run the job on a background thread and pass the result to [`Member::on_flush_done`].
     Checkpoint(Box<CheckpointJob>),
-    /// The page store holds everything up to now: stream its image from the newest published `Applied`.
+    /// The backend has been flushed. Stream a database snapshot of the latest published `Applied` to the caller.
     Snapshot { ticket: T },
-    /// The member published its attributes: it serves.
+    /// The member has published its name and client URLs and is ready to serve clients.
     Serving,
-    /// Send the message with this state's database image, and report what became of it.
+    /// Send `message` to the peer with a database snapshot of `applied`, then call `Member::report_snapshot`.
     SendSnapshot { message: Message, applied: Arc<Applied> },
-    /// A leader's database took the place of ours: watchers missed what happened in between.
+    /// A database snapshot from the leader replaced the local backend. Watchers have missed the events in between.
     Replaced { applied: Arc<Applied> },
-    /// Ask all other members for their versions and bring the answers to [`Member::peer_versions`].
+    /// Fetch the versions of all peers and pass them to [`Member::peer_versions`].
     AskVersions,
-    /// Only the leader can answer: ask it.
+    /// Forward this request to the leader, because only the leader can serve it.
     Forward { ticket: T, who: Who, request: Request },
-    /// Tokens came or went.
+    /// Simple auth tokens were assigned or invalidated.
     Tokens(TokenChange),
-    /// Members came, went or moved: see the newest published [`Applied`].
+    /// Members were added, removed or updated. The latest published [`Applied`] has the new list.
     MembersChanged,
-    /// This member was removed from its cluster: it is to stop after a heartbeat or two, so that its peers learn of it.
+    /// This member was removed from the cluster. Stop it after one or two heartbeats, so that its peers learn of the removal.
     Removed,
-    /// Something an operator should read.
+    /// A message to log for the operator.
     Note(String),
-    /// A log line of the consensus module.
+    /// A log line from raft.
     RaftLog(raft::LogLine),
 }
 
-/// A call without a server-side deadline of its own ends after this: 5 s and two election timeouts.
+/// Returns the default server-side request timeout: 5 s plus two election timeouts.
 fn request_timeout_ms(config: &Config) -> u64 {
     5000 + 2 * config.tick_ms * config.election_ticks
 }
 
-/// A linearizable read that waits.
+/// A linearizable read that is waiting for its read index to be confirmed and applied.
 struct Reading<T> {
     ticket: T,
     who: Who,
@@ -183,52 +173,55 @@ struct Reading<T> {
     deadline_ms: u64,
 }
 
-/// Reads whose index was asked for.
+/// A batch of reads that share one outstanding ReadIndex request.
 struct Asked<T> {
     context: u64,
     asked_ms: u64,
     reads: Vec<Reading<T>>,
 }
 
-/// One member of a cluster. `T` is the caller's ticket: whatever the driver needs to deliver an answer.
+/// One member of a cluster. `T` is the responder: an opaque handle that the driver uses to deliver a response to its caller.
 pub struct Member<T> {
     config: Config,
     member_id: u64,
     cluster_id: u64,
     raft: RawNode,
     membership: membership::Membership<T>,
-    /// The wall clock is ahead of the driver's by so much, ms since the epoch.
+    /// Offset that converts the driver's monotonic clock to milliseconds since the Unix epoch.
     wall_offset_ms: u64,
-    /// To peers.
+    /// Outgoing raft messages for peers.
     messages: Vec<Message>,
     leadership: peers::Leadership,
     stall: peers::Stall,
     log_tasks: Vec<LogTask>,
-    /// What the log's writer did, as far as it was not counted yet.
+    /// WAL sync results that wait to be processed until a database snapshot is installed.
     logged: VecDeque<Logged>,
-    /// What a leader sent meanwhile, bytes.
+    /// Bytes of entries accepted from the leader while a database snapshot is being installed.
     logged_bytes: usize,
     files: install::Files,
     snapshots: install::Snapshots,
-    /// Whether the log took more when it was last asked, and how many bytes it takes for certain; and how many that were when
-    /// something did not fit: until there are more, puts are refused.
+    /// Whether the WAL has space for requests that add data.
     log_room: bool,
-    /// Whether there is a segment behind the present one.
+    /// Whether the next WAL segment could be preallocated.
     log_next: bool,
+    /// Bytes guaranteed to fit in the WAL, as of the last sync.
     log_left: u64,
+    /// Value of `wal_free_bytes` when an append last did not fit, or 0. Puts are rejected until more than this is free.
     log_short: u64,
-    /// The leader's newest entries did not fit: what is proposed here could not be answered.
+    /// Whether the leader's latest entries were dropped because the WAL is full. A local proposal could then not be applied here, so its client would get no response.
     log_misses: bool,
-    /// Bytes of entries on their way to the log's writer, and of those that raft has not handed out yet.
+    /// Bytes of entries queued for the WAL writer and not yet synced.
     log_owed: u64,
+    /// Bytes of accepted entries that raft has not yet returned in a `Ready`.
     log_coming: u64,
-    /// Whether the disk had room for a checkpoint when one was due.
+    /// Whether the disk had enough space the last time a backend flush was due.
     store_room: bool,
     store: Store,
-    /// Committed and not yet applied, and how many of the first one's entries are.
+    /// Batches of entries that are committed but not yet applied.
     committed: VecDeque<Message>,
+    /// Number of entries already applied from the first batch in `committed`.
     done: usize,
-    /// A job that came back in the middle of an entry.
+    /// The result of a flush job that finished while an entry was partially applied. It is processed once the entry is complete.
     finished: Option<Box<CheckpointDone>>,
     applied: Arc<Applied>,
     looked: access::Looked,
@@ -246,10 +239,10 @@ pub struct Member<T> {
     compaction: compaction::Compacting<T>,
     checkpointing: Checkpointing<T>,
     versions: versions::Versions,
-    /// The term in which this member leads, as far as it has taken notice.
+    /// The term in which this member is the leader, as of the last `update_leadership` call; `None` if it is not the leader.
     leads: Option<u64>,
     stopping: bool,
-    /// A leader counts on entries up to here, which the log lacks.
+    /// A commit index from the leader that is beyond the local log, which means that acknowledged entries were lost.
     log_lost: Option<u64>,
     /// The earliest time at which an invalid entry from a peer is logged again, in milliseconds.
     next_invalid_entry_warning_ms: u64,
@@ -259,7 +252,7 @@ pub struct Member<T> {
 }
 
 impl<T> Member<T> {
-    /// Milliseconds of the driver's clock (monotonic) at which [`Member::tick`] wants to be called next.
+    /// Returns when [`Member::tick`] should be called next, in milliseconds of the driver's monotonic clock.
     pub fn next_tick_ms(&self) -> u64 {
         if self.has_backlog() {
             return self.now_ms;
@@ -267,20 +260,19 @@ impl<T> Member<T> {
         self.next_tick_ms.min(self.compaction_due_ms()).max(self.now_ms)
     }
 
-    /// Whether more leases have expired, or more was committed, than one turn deals with.
+    /// Returns whether work remains for another `step`: expired leases, a raft `Ready` or committed entries.
     pub fn has_backlog(&self) -> bool {
         self.leads.is_some() && self.leases.is_behind() || self.raft.has_ready() || !self.committed.is_empty()
     }
 
-    /// Time passed.
+    /// Advances the clock to `now_ms` and runs the timers that are due.
     pub fn tick(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
         let mut ticks = 0;
         while self.next_tick_ms <= self.now_ms {
             self.next_tick_ms += self.config.tick_ms;
             ticks += 1;
-            // After a pause of the process less than an election timeout of ticks is enough: who has just heard his leader must
-            // not stand for election because he slept.
+            // After a process pause, give raft less than an election timeout of ticks. A follower that has just heard from the leader must not campaign only because it was paused.
             if ticks < self.config.election_ticks {
                 self.raft.tick();
             }
@@ -309,54 +301,55 @@ impl<T> Member<T> {
         self.tick_compaction();
     }
 
-    /// Whether an entry is half applied; the published state has nothing of it.
+    /// Returns whether an entry is partially applied. None of its changes are visible in the published state.
     pub fn is_half_way(&self) -> bool {
         self.store.is_half_way()
     }
 
-    /// The newest published state.
+    /// Returns the latest applied state that was published to readers.
     pub fn applied(&self) -> &Arc<Applied> {
         &self.applied
     }
 
-    /// The consensus core, for those who check what it does.
+    /// Returns the raft node for inspection.
     pub fn raft(&self) -> &RawNode {
         &self.raft
     }
 
-    /// The leader's id; 0 when none is known.
+    /// Returns the leader's ID, or 0 if no leader is known.
     pub fn leader(&self) -> u64 {
         self.raft.leader()
     }
 
-    /// Milliseconds since the epoch, as far as the clock at start and the driver's since then say.
+    /// Returns milliseconds since the Unix epoch, computed from the wall clock at startup plus elapsed monotonic time.
     fn wall_ms(&self) -> u64 {
         self.now_ms + self.wall_offset_ms
     }
 
-    /// Member id and cluster id.
+    /// Returns the member ID and the cluster ID.
     pub fn identity(&self) -> (u64, u64) {
         (self.member_id, self.cluster_id)
     }
 
-    /// Clients that wait for a proposal or a read.
+    /// Returns the number of pending proposals and queued linearizable reads.
     pub fn waiting(&self) -> usize {
         self.pending.len() + self.reads_waiting.len()
     }
 
-    /// Whether apply should keep previous values in events, because a watcher wants them.
+    /// Sets whether watch events include previous values. Enable it while any watcher requests them.
     pub fn set_capture_prev(&mut self, on: bool) {
         self.store.set_capture_prev(on);
     }
 
-    /// What happened since the last call, in order.
+    /// Moves the outputs produced since the last call to `into`, in order.
     pub fn take_outputs(&mut self, into: &mut Vec<Output<T>>) {
         self.tell_elections();
         into.append(&mut self.out);
     }
 
-    /// Answers everyone that waits with "server stopped", brings the page store up to date and closes the log. A job that
-    /// is out should have come back; else the page store is left as the last checkpoint made it, and the log has the rest.
+    /// Fails all pending requests with "server stopped", flushes the backend and closes the WAL.
+    ///
+    /// Complete any running flush job first. Otherwise the final flush is skipped, and the next start replays the missing changes from the WAL.
     ///
     /// # Errors
     /// The disk failed.
@@ -365,7 +358,7 @@ impl<T> Member<T> {
         log.close()
     }
 
-    /// All of [`Member::stop`] but the log's end.
+    /// Performs [`Member::stop`] without closing the WAL.
     fn halt(&mut self, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
         self.stopping = true;
         let waiters = self.pending.drain();
@@ -400,7 +393,7 @@ impl<T> Member<T> {
         self.out.push(Output::Reply { ticket, result });
     }
 
-    /// A proposal is given up. The member itself tries its own again at its own pace.
+    /// Fails a pending proposal with `e`. Internal proposals are retried by their own timers.
     fn abandon(&mut self, waiter: Waiter<T>, e: api::Error) {
         if let Waiter::Internal(Internal::Revoke(_)) = waiter {
             self.leases.revoke_done();
@@ -408,7 +401,7 @@ impl<T> Member<T> {
         if let Waiter::Internal(Internal::Compaction(revision)) = waiter {
             self.log_auto_compaction_ended(revision, Some(&e));
         }
-        // What this client asked for may have been done; the alarm was not raised, and will be by the next who hears this.
+        // The client still gets `NoSpace` if the alarm proposal failed. Its write may have been applied. The next request that exceeds the quota raises the alarm.
         let e = if let Waiter::NoSpace(_) = waiter { api::Error::NoSpace } else { e };
         if let Some(ticket) = waiter.ticket() {
             self.tally.proposals_failed += 1;

@@ -1,7 +1,6 @@
-//! Peers: what is sent to them, what they send, and how long this member has been without a leader.
+//! Raft message exchange with peers, leader tracking, and leadership transfer when the disk stalls or is full.
 //!
-//! A leader's messages may leave before anything is synced, and so does everything that [`Member::take_messages`]
-//! answers: what rests on the disk (votes, acknowledgements) comes back from the log's writer as a promise first.
+//! Everything that [`Member::take_messages`] returns may be sent immediately, including a leader's appends that are not yet synced locally. Messages that require durability (votes and acknowledgments) appear there only after the WAL writer has synced.
 
 use super::{Member, Output};
 use crate::log_writer;
@@ -9,38 +8,37 @@ use api::raft::{Entry, EntryKind, Message, MessageType};
 use api::wire;
 use store::validate;
 
-/// When this member last knew a leader.
+/// Tracks leader changes and periods without a leader.
 #[derive(Debug, Default)]
 pub struct Leadership {
-    /// Since when it knows none; the driver's clock, ms.
+    /// Time since which no leader has been known, in milliseconds of the driver's clock.
     lost_ms: Option<u64>,
-    /// The leader that was logged last; 0 for none.
+    /// ID of the leader in the last leader change log message; 0 for none.
     told: u64,
-    /// The last leader that was known, and since when.
+    /// ID of the last known leader, which was first seen at `elected_ms`.
     last: u64,
     elected_ms: u64,
 }
 
-/// Whether the log's disk keeps up.
+/// State for detecting and reacting to a stalled or full disk.
 #[derive(Debug, Default)]
 pub struct Stall {
-    /// The last entry that is durable here, and since when nothing came behind it though entries up to `awaited` were to come.
+    /// Index of the last locally durable entry. It has not advanced since `since_ms`, when entries up to `awaited` were pending.
     durable: u64,
     awaited: u64,
     since_ms: u64,
-    /// When a leader without room for its log may hand over again, ms.
+    /// Earliest time at which a leader with a full disk may try another leadership transfer.
     full_again_ms: u64,
-    /// A `.snap` was asked for, to make room in the log.
+    /// Whether a `.snap` file has been forced in order to release WAL segments.
     is_relieved: bool,
-    /// To whom leadership was to go the last time.
+    /// Target of the last leadership transfer attempt.
     target: u64,
 }
 
-/// Bytes that a member's name and client URLs take.
+/// Size limit, in bytes, for an entry that publishes a member's name and client URLs to use the reserved WAL space.
 const ATTRIBUTES_MAX: usize = 64 << 10;
 
-/// Election timeouts between two attempts of a leader without room: where all members lack it, leadership must not go round
-/// at every tick.
+/// Number of election timeouts between leadership transfers caused by a full disk. It keeps leadership from rotating on every tick when all disks are full.
 const FULL_PAUSE_TIMEOUTS: u64 = 10;
 
 /// Minimum time between two warnings about invalid entries from peers, in milliseconds.
@@ -51,14 +49,14 @@ fn brings_attributes(entry: &Entry) -> bool {
     entry.data.len() < ATTRIBUTES_MAX && request.is_ok_and(|request| request.cluster_member_attr_set.is_some())
 }
 
-/// Whether an entry is for those that make room: it brings no data.
+/// Returns whether an entry adds no data, and is therefore allowed on a full disk.
 fn costs_nothing(entry: &Entry) -> bool {
     let request = || wire::decode_entry(&entry.data);
     entry.kind != EntryKind::Normal || request().is_ok_and(|request| validate::cost(&request) == 0)
 }
 
 impl<T> Member<T> {
-    /// What peers are to be sent, in order. The transport leaves out acknowledgements that a later one covers.
+    /// Takes the raft messages to send to peers, in order. The transport omits acknowledgments that a later one supersedes.
     pub fn take_messages(&mut self) -> Vec<Message> {
         if !self.messages.is_empty() && self.leads.is_none() {
             failpoint::point!("raftBeforeFollowerSend");
@@ -66,11 +64,12 @@ impl<T> Member<T> {
         std::mem::take(&mut self.messages)
     }
 
-    /// A message for a peer, or a promise to this node itself. Who is removed hears nothing more; but what told him that his
-    /// removal is committed was posted before it was applied.
+    /// Queues a message for a peer, or steps it into raft if it is addressed to this node.
+    ///
+    /// Messages to removed members are dropped. A member still learns that its removal is committed, because that message is queued before the removal is applied.
     pub(super) fn post(&mut self, message: Message) {
         if message.to == self.member_id {
-            // Refusals (stale completions, dropped proposals) are part of the protocol.
+            // Errors such as stale storage responses and dropped proposals are normal in raft.
             let _refused = self.raft.step(message);
         } else if message.to != 0 && !self.store.is_removed(message.to) {
             match message.kind {
@@ -80,9 +79,9 @@ impl<T> Member<T> {
         }
     }
 
-    /// A peer's message. What is not for this member, or not from a peer, is dropped. A leader's database has come before the
-    /// message that tells of it; one that raft does not take, since it is of an older term, say, is deleted: it would take the room
-    /// of the next.
+    /// Handles a raft message from a peer. Messages with the wrong recipient or an invalid sender are dropped.
+    ///
+    /// A database snapshot is saved before its `MsgSnap` arrives here. If raft ignores the message, for example because of a stale term, the file is deleted to leave space for the next one.
     pub fn receive(&mut self, message: Message) {
         let image = message.snapshot.as_ref().map(|snapshot| snapshot.metadata.index);
         let Some(index) = image.filter(|_| message.kind == MessageType::MsgSnap) else { return self.take(message) };
@@ -96,7 +95,7 @@ impl<T> Member<T> {
     }
 
     fn take(&mut self, message: Message) {
-        // Whom this member took for the leader passes its requests on, to this member if it leads by now.
+        // A request that this member sent to the old leader is forwarded back if this member has since become the leader.
         let passed_on = matches!(message.kind, MessageType::MsgProp | MessageType::MsgReadIndex);
         let own = message.from == self.member_id && !passed_on;
         let stray = message.to != self.member_id && !failpoint::mutant!("strayMessageTaken");
@@ -105,12 +104,12 @@ impl<T> Member<T> {
             return;
         }
         let Some(message) = self.hold_peers(message).filter(|message| self.takes_entries(message)) else { return };
-        // A leader tells nobody of commits past what he has acknowledged.
+        // A heartbeat's commit index never exceeds what the follower acknowledged, so one beyond the local log means that entries were lost.
         let heartbeat =
             message.kind == MessageType::MsgHeartbeat && message.term >= self.raft.basic_status().hard_state.term;
         self.log_lost =
             Some(message.commit).filter(|commit| heartbeat && *commit > self.raft.last_index()).or(self.log_lost);
-        // What raft refuses (old terms, proposals without a leader) is lost, as any message may be.
+        // Ignore errors such as stale terms or proposals without a leader, because raft tolerates message loss.
         let _refused = self.raft.step(message);
     }
 
@@ -136,31 +135,30 @@ impl<T> Member<T> {
         false
     }
 
-    /// Whether there is room for what a peer's message brings, in the log and, while a database is installed, in memory. What is
-    /// dropped comes again, or its client hears that its time is over.
+    /// Returns whether the entries of a peer's message fit in the WAL and, during a snapshot installation, in memory. A dropped append is resent; a dropped proposal times out.
     pub(super) fn takes_entries(&mut self, message: &Message) -> bool {
         let brings =
             message.kind == MessageType::MsgApp || message.kind == MessageType::MsgProp && self.leads.is_some();
         if !brings || message.entries.is_empty() {
             return true;
         }
-        // Others' clients put no more than this member's own, in the log and in memory.
+        // Forwarded proposals are subject to the same disk and memory limits as local ones.
         let is_held_up = || self.uncommitted_bytes() > self.config.unwritten_bytes;
         if message.kind == MessageType::MsgProp
             && (!self.has_room() && !message.entries.iter().all(costs_nothing) || is_held_up())
         {
             return false;
         }
-        // Who comes up waits for the entry with his attributes: it has its place in the reserve.
+        // A starting member cannot serve until its attributes are published, so that entry may use the reserved WAL space.
         let is_attributes = || message.kind == MessageType::MsgProp && message.entries.iter().all(brings_attributes);
         let fits = self.log_takes(log_writer::cost(&message.entries));
         if message.kind == MessageType::MsgApp {
-            // What comes behind entries that were dropped is of no use.
+            // An append that follows dropped entries leaves a gap, so the member is still behind even if it fits.
             let follows = message.index <= self.raft.last_index();
             self.log_misses = !fits || self.log_misses && !follows;
         }
         if !fits && !is_attributes() {
-            // It won't know the present soon: who asks is answered with what there is.
+            // With a full WAL this member cannot catch up soon, so start serving from the state that it has.
             if !self.versions.published {
                 self.out.push(Output::Serving);
             }
@@ -174,9 +172,9 @@ impl<T> Member<T> {
         takes
     }
 
-    /// Whether the log has room for so many bytes more; then they are on their way. An append that needs the next segment while
-    /// the disk is full would end this member. After a refusal puts wait until there is more room than now; what is left is for
-    /// deletions, compactions and the like.
+    /// Reserves `bytes` in the WAL and returns whether they fit. An append that needs a new segment on a full disk would be fatal.
+    ///
+    /// After a failure, puts are rejected until the free space grows. The remaining space is kept for requests such as deletes and compactions.
     pub(super) fn log_takes(&mut self, bytes: u64) -> bool {
         let takes = self.log_owed + self.log_coming + bytes <= self.log_left;
         match takes {
@@ -186,20 +184,18 @@ impl<T> Member<T> {
         takes
     }
 
-    /// The transport could not reach a peer: what is on its way to it is probably lost.
+    /// Reports that the transport could not reach `peer`, so in-flight messages are probably lost.
     pub fn report_unreachable(&mut self, peer: u64) {
         self.raft.report_unreachable(peer);
     }
 
-    /// Whether the database snapshot sent to a peer arrived.
+    /// Reports whether the database snapshot sent to `peer` was delivered.
     pub fn report_snapshot(&mut self, peer: u64, arrived: bool) {
         self.snapshot_sent(peer, arrived);
         self.raft.report_snapshot(peer, arrived);
     }
 
-    /// Lets all but two ticks of the election timeout pass (etcd `advanceTicks`): a member that has just started and whose
-    /// peers are there need not wait as long as one that has just lost its leader. With a leader there is nothing to
-    /// hasten.
+    /// Fast-forwards all but two ticks of the election timeout (etcd `advanceTicks`), to shorten the first election after startup once peers are connected. Does nothing if a leader is known.
     pub fn hasten_election(&mut self) {
         if self.raft.leader() != 0 {
             return;
@@ -209,19 +205,18 @@ impl<T> Member<T> {
         }
     }
 
-    /// Whether others belong to the cluster, as of the newest applied entry.
+    /// Returns whether the cluster has other members, as of the last applied entry.
     pub fn has_peers(&self) -> bool {
         let conf = self.applied.conf_state();
         conf.voters.iter().chain(&conf.learners).any(|id| *id != self.member_id)
     }
 
-    /// Whether this member is a learner, as of the newest applied entry.
+    /// Returns whether this member is a learner, as of the last applied entry.
     pub fn is_learner(&self) -> bool {
         self.applied.conf_state().learners.contains(&self.member_id)
     }
 
-    /// Whether the published state answers a linearizable read without a read-index round: this member is the whole cluster,
-    /// leads it, and has applied all of its log. That holds until the member is given something.
+    /// Returns whether the published state can serve linearizable reads without ReadIndex: this member is the only member, is the leader and has applied its whole log. The result is valid until the member's next input.
     pub fn is_alone_and_current(&self) -> bool {
         let is_alone = self.is_alone() || failpoint::mutant!("readAtRestWithPeers");
         is_alone && self.leads.is_some() && !self.stopping && self.applied.index() == self.raft.last_index()
@@ -244,7 +239,7 @@ impl<T> Member<T> {
         self.raft.leader() == 0 && self.leadership.lost_ms.is_some_and(|lost_ms| self.now_ms - lost_ms >= timeout_ms)
     }
 
-    /// Logs elections: the lines of the consensus module, then leader changes as etcd-io/raft's `node.go` words them.
+    /// Emits raft's log lines, then any leader change in the wording of etcd-io/raft's `node.go`.
     pub(super) fn tell_elections(&mut self) {
         self.log_raft();
         let status = self.raft.basic_status();
@@ -263,7 +258,7 @@ impl<T> Member<T> {
         self.leadership.told = leader;
     }
 
-    /// A leader was elected, perhaps.
+    /// Records the time at which a new leader is first seen.
     pub(super) fn note_leader(&mut self) {
         let leader = self.raft.leader();
         if leader != 0 && leader != self.leadership.last {
@@ -271,7 +266,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// Why a proposal made at `since_ms` was not applied in time (etcd `parseProposeCtxErr`).
+    /// Returns the error that best explains why a proposal made at `since_ms` timed out (etcd `parseProposeCtxErr`).
     pub(super) fn lateness(&self, since_ms: u64) -> api::Error {
         let (elected_ms, leader) = (self.leadership.elected_ms, self.raft.leader());
         let lost_ms = elected_ms.saturating_sub(2 * self.config.tick_ms * self.config.election_ticks);
@@ -289,30 +284,29 @@ impl<T> Member<T> {
         if connected { api::Error::Timeout } else { api::Error::TimeoutDueToConnectionLost }
     }
 
-    /// A leader whose log has stood still for an election timeout hands over: its followers commit without it, but it can't
-    /// apply, and so can't answer.
+    /// Transfers leadership if the leader's WAL has stalled for an election timeout. Followers can still commit, but the leader cannot apply entries or respond to clients.
     pub(super) fn tick_stall(&mut self) {
         self.tick_shortage();
         if self.leads.is_none() {
             self.stall.target = 0;
         }
         let (durable, last) = (self.raft.storage().last_index(), self.raft.last_index());
-        // What came since the tick before is not late: after a pause of the process all ticks come at once.
+        // Entries appended since the previous tick do not count as stalled, because the clock jumps after a process pause.
         if durable >= self.stall.awaited || durable != self.stall.durable {
             (self.stall.durable, self.stall.awaited, self.stall.since_ms) = (durable, last, self.now_ms);
             return;
         }
         if self.leads.is_some() && self.now_ms - self.stall.since_ms >= self.config.tick_ms * self.config.election_ticks
         {
-            // Should it come to nothing, the next attempt is as far away.
+            // If the transfer fails, retry after another election timeout.
             self.stall.since_ms = self.now_ms;
-            self.hand_over("the log's disk has not finished a write for an election timeout");
+            self.hand_over("no WAL write has completed for an election timeout");
         }
     }
 
-    /// Segments of the log go when a `.snap` stands for them: where the log itself has filled the disk, one is due now, while there
-    /// is room for the checkpoint that it needs. A leader whose disk has no room for the rest of the log, or for a checkpoint,
-    /// refuses puts, which others may still take.
+    /// Reacts to low disk space.
+    ///
+    /// If the WAL is running out of space, forces a `.snap` file while the required flush still fits, so that old segments can be deleted. A leader that must reject puts transfers leadership, because other members may still have space.
     fn tick_shortage(&mut self) {
         if self.log_room && self.log_next {
             self.stall.is_relieved = false;
@@ -320,7 +314,7 @@ impl<T> Member<T> {
             self.stall.is_relieved = true;
             self.checkpointing.force_snapshot = true;
         }
-        // With nothing to write no checkpoint would find out.
+        // Poll the free space here, because no flush would check it while there is nothing to write.
         if !self.store_room && self.checkpointing.again_ms.is_none() {
             self.store_room = self.has_room_for_checkpoint();
         }
@@ -334,13 +328,13 @@ impl<T> Member<T> {
     fn hand_over(&mut self, why: &str) {
         let voters = self.raft.progress().filter(|(id, progress)| *id != self.member_id && !progress.is_learner);
         let reachable = voters.filter(|(id, _)| self.is_connected(*id, self.now_ms));
-        // One that installs a database has all, and can't lead yet: after an attempt in vain another one is asked.
+        // Prefer a different target after a failed attempt. A follower that is installing a snapshot looks up to date but cannot lead yet.
         let before = self.stall.target;
         let Some((target, _)) = reachable.max_by_key(|(id, progress)| (*id != before, progress.match_index)) else {
             return;
         };
         self.stall.target = target;
-        self.out.push(Output::Note(format!("{why}: leadership goes to {target:x}; look at this member's disk")));
+        self.out.push(Output::Note(format!("{why}; transferring leadership to {target:x}; check this member's disk")));
         self.raft.transfer_leader(target);
     }
 
@@ -350,7 +344,7 @@ impl<T> Member<T> {
         self.leadership.lost_ms = (self.raft.leader() == 0).then_some(lost_ms);
     }
 
-    /// Members changed: the transport follows. A member that finds itself removed has nothing left to do here.
+    /// Notifies the driver of a membership change, so that it updates the transport or stops this member if it was removed.
     pub(super) fn members_changed(&mut self) {
         self.forget_snapshots_of_others();
         self.out.push(match self.store.is_removed(self.member_id) {

@@ -1,24 +1,24 @@
-//! Who waits for what: proposals that are on their way through the log.
+//! Tracks the proposals that have been submitted but not yet applied.
 
 use crate::{Response, Who};
 use std::collections::{BTreeMap, VecDeque};
 
-/// What happens when a proposal is applied.
+/// The party that waits for a proposal, which determines what happens when it is applied.
 #[derive(Debug)]
 pub enum Waiter<T> {
-    /// A client waits for the entry's own reply.
+    /// A client that waits for the result of applying the entry.
     Client(T),
-    /// A client waits for a compaction's deletions, too: also when the revision is compacted already.
+    /// A physical Compact request. It also waits for the deletions to finish, even if the revision is already compacted.
     Physical(T),
-    /// A client's write was refused by the quota; it is told so once the alarm stands.
+    /// A client whose write exceeded the quota. It gets the error once the NOSPACE alarm is active.
     NoSpace(T),
     /// A keepalive waits for its lease's checkpoint to be cleared, then renews.
     Renew(T, Who, i64),
-    /// The member itself asked.
+    /// An internal proposal, which has no client.
     Internal(Internal),
 }
 
-/// Proposals of the member's own.
+/// The kinds of proposal that the member makes on its own behalf.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Internal {
     Publish,
@@ -29,7 +29,7 @@ pub enum Internal {
     Alarm,
 }
 
-/// Waiters by request id, and their deadlines in order: every proposal is given the same time.
+/// Pending proposals by request ID. All have the same timeout, so their deadlines are ordered by insertion.
 #[derive(Debug)]
 pub struct Pending<T> {
     by_id: BTreeMap<u64, Waiter<T>>,
@@ -57,7 +57,7 @@ impl<T> Pending<T> {
         self.deadlines.iter().take_while(move |(deadline, _)| *deadline <= now_ms).map(|(_, id)| *id)
     }
 
-    /// Returns the ticket of proposal `id`, if a client waits for it.
+    /// Returns the responder of proposal `id`, if a client waits for it.
     pub fn ticket(&self, id: u64) -> Option<&T> {
         match self.by_id.get(&id)? {
             Waiter::Client(ticket) | Waiter::Physical(ticket) | Waiter::NoSpace(ticket) | Waiter::Renew(ticket, ..) => {
@@ -75,7 +75,7 @@ impl<T> Pending<T> {
         waiter
     }
 
-    /// Those whose time is over.
+    /// Removes and returns the waiters whose deadline has passed.
     pub fn expire(&mut self, now_ms: u64) -> Vec<Waiter<T>> {
         let mut over = Vec::new();
         while let Some(&(deadline, id)) = self.deadlines.front() {
@@ -99,7 +99,7 @@ impl<T> Pending<T> {
 }
 
 impl<T> Waiter<T> {
-    /// The client's ticket, if a client waits.
+    /// Returns the client's responder, or `None` for an internal proposal.
     pub fn ticket(self) -> Option<T> {
         match self {
             Waiter::Client(ticket) | Waiter::Physical(ticket) | Waiter::NoSpace(ticket) | Waiter::Renew(ticket, ..) => {
@@ -110,7 +110,7 @@ impl<T> Waiter<T> {
     }
 }
 
-/// The result a client gets.
+/// The result of a client request.
 pub type Outcome = Result<Response, api::Error>;
 
 #[cfg(test)]

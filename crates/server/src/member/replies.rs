@@ -1,4 +1,4 @@
-//! What follows from an applied entry: the waiter's answer, and the effects on the member's other rooms.
+//! Handles the results of applied entries: client responses, and side effects on leases, tokens and versions.
 
 use super::{Internal, Member, Output, Waiter, events};
 use crate::{Fatal, Response, TokenChange};
@@ -7,7 +7,7 @@ use api::version::Version;
 use store::{Effect, Reply};
 
 impl<T> Member<T> {
-    /// Answers who waits for request `id`.
+    /// Completes pending proposal `id` with the result of applying it.
     pub(super) fn settle(&mut self, id: u64, reply: Result<Reply, api::Error>) {
         let waiter = self.pending.take(id);
         if reply == Err(api::Error::NoSpace) && !self.store.alarmed(pb::AlarmType::Nospace) {
@@ -19,7 +19,7 @@ impl<T> Member<T> {
             Some(Waiter::Physical(ticket)) => self.answer_physical(ticket, reply),
             Some(Waiter::NoSpace(ticket)) => self.reply(ticket, Err(api::Error::NoSpace)),
             Some(Waiter::Renew(ticket, who, lease)) => match reply {
-                // This member may lead no longer, and the lease may have run out meanwhile.
+                // Renew again, because leadership may have changed or the lease may have expired in the meantime.
                 Ok(_) => self.keep_alive(ticket, &who, lease),
                 Err(e) => self.reply(ticket, Err(e)),
             },
@@ -27,8 +27,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// An entry went over the quota when it was applied: the alarm is raised, and then its client is told. Entries
-    /// that are only replayed raise nothing: what followed them is in the log, too.
+    /// Raises the NOSPACE alarm for an entry that exceeded the quota at apply time, then fails its request. Entries replayed at startup raise no alarm, because any resulting alarm is already in the log.
     fn raise_nospace(&mut self, ticket: Option<T>) {
         match ticket {
             Some(ticket) => self.refuse_for_space(ticket),
@@ -41,7 +40,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// Deletions go on: the answer, be it an error, comes when the last is on disk.
+    /// Responds to a physical Compact request once the deletions are durable, even if the result is `Compacted`.
     fn answer_physical(&mut self, ticket: T, reply: Result<Reply, api::Error>) {
         match reply {
             Ok(Reply::Compact { response, .. }) => self.await_compaction(ticket, Ok(response)),
@@ -82,10 +81,10 @@ impl<T> Member<T> {
                 Ok(Response::TokenAssigned { response, auth_revision })
             }
             Ok(Reply::Downgrade) => Ok(Response::Downgrade(self.downgrade_response())),
-            // It was in the leader's database that came meanwhile: what it did there nobody here knows.
+            // The entry was covered by a database snapshot from the leader, so its result is unknown.
             Ok(Reply::Empty) => Err(api::Error::Timeout),
             Ok(Reply::LeaseCheckpoint | Reply::MemberAttr | Reply::ClusterVersion) => {
-                Err(api::Error::Other("etcdserver: no client asks for this".into()))
+                Err(api::Error::Other("etcdserver: unexpected internal response to a client request".into()))
             }
             Err(e) => Err(e),
         };
@@ -142,8 +141,9 @@ impl<T> Member<T> {
         self.out.push(Output::Tokens(change));
     }
 
-    /// The leader's no-op of its term is applied: leases count from here. Later ones of the same term must not give leases time
-    /// anew whose revocation is under way already: who renewed one would have it taken away at once.
+    /// Promotes the lessor, which restarts all lease timers, when the leader's first no-op entry is applied.
+    ///
+    /// Later empty entries of the same term must not restart them. A client could otherwise renew a lease whose revocation is already proposed, and lose it immediately.
     fn empty_entry(&mut self, term: u64) {
         self.follow_leadership();
         if self.leads == Some(term) && !self.lessor.is_primary() {

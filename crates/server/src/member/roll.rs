@@ -1,10 +1,6 @@
-//! Who is a member: what the log says of it.
+//! Reconstructs the cluster membership from the newest WAL snapshot record and the conf changes after it.
 //!
-//! The newest snapshot record says who voted and who learned there, and the entries behind it what changed. That is what
-//! consensus went by before 3.7, which goes by bucket `members`. Until then bucket `members` of the page store should say the same, and does not always:
-//! Go etcd 3.5.1 to 3.5.19 kept no promotions there (etcd #19557), and before 3.5.26 removed members could come back (#20967).
-//! Databases carry that on, also to followers. Who trusted it would take voters for learners, elect himself without them, and
-//! lose what they acknowledge.
+//! Before etcd 3.7 this was the authoritative membership; 3.7 uses the backend's `members` bucket. In older data the bucket can be wrong: Go etcd 3.5.1 to 3.5.19 did not persist promotions there (etcd #19557), and before 3.5.26 removed members could reappear (etcd #20967). Database snapshots spread these errors to followers. A member that trusted the bucket could mistake voters for learners, elect itself without them, and lose acknowledged writes.
 
 use crate::Fatal;
 use api::raft::{ConfChange, ConfChangeKind, ConfState, Entry, EntryKind};
@@ -13,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use store::{ChangeContext, Store};
 use wal::{Replay, WalSnapshot};
 
-/// Members and whether they are learners, as entries change them.
+/// The membership obtained by replaying conf changes. `members` maps each ID to whether it is a learner.
 #[derive(Clone)]
 pub(super) struct Roll {
     pub members: BTreeMap<u64, bool>,
@@ -32,10 +28,10 @@ impl Roll {
             return Ok(());
         }
         let change = ConfChange::decode(entry.data.clone())
-            .map_err(|e| Fatal::new(format!("log entry {} holds a bad conf change: {e}", entry.index)))?;
+            .map_err(|e| Fatal::new(format!("WAL entry {} contains an invalid conf change: {e}", entry.index)))?;
         let id = change.node_id;
         let promotes = serde_json::from_slice::<ChangeContext>(&change.context).is_ok_and(|context| context.is_promote);
-        // What members refuse when they apply it changes nothing, so it must not here.
+        // Ignore the conf changes that members reject at apply time.
         match (change.kind, self.members.get(&id)) {
             (ConfChangeKind::RemoveNode, Some(false)) if self.voters() == 1 => {}
             (ConfChangeKind::RemoveNode, _) => {
@@ -63,10 +59,10 @@ impl Roll {
     }
 }
 
-/// Makes the page store's members what the log says of them. Directories of 3.7 are left as they are: consensus went by them.
+/// Corrects the backend's membership to match the WAL. Does nothing from storage version 3.7 on, where the backend is authoritative.
 ///
 /// # Errors
-/// It lacks a voter: nobody knows where that one is.
+/// A voter is missing from the backend, so its peer URLs are unknown.
 pub(super) fn settle_members(store: &mut Store, snapshot: &WalSnapshot, replay: &Replay) -> Result<(), Fatal> {
     let version = store.storage_version().and_then(Version::parse);
     if version.is_some_and(|v| (v.major, v.minor) >= (3, 7)) {
@@ -75,18 +71,17 @@ pub(super) fn settle_members(store: &mut Store, snapshot: &WalSnapshot, replay: 
     let conf = match &snapshot.conf_state {
         Some(conf) => conf.clone(),
         None if snapshot.index == 0 => ConfState::default(),
-        // Logs older than 3.5 do not say it.
+        // WAL snapshot records written before etcd 3.5 have no `ConfState`.
         None => return Ok(()),
     };
     let mut roll = Roll::new(&conf);
     let applied = store.consistent_index();
     replay.entries.iter().take_while(|entry| entry.index <= applied).try_for_each(|entry| roll.take(entry))?;
-    // Entries that add members may have been refused when they were applied; those of the snapshot are some.
+    // Only the snapshot's voters must be in the backend, because later additions may have been rejected at apply time.
     let lost = conf.voters.iter().find(|id| roll.members.get(id) == Some(&false) && !store.is_member(**id));
     if let Some(id) = lost {
         return Err(Fatal::new(format!(
-            "member {id:x} votes by the log, and the database does not know it: they do not belong together. Restore a backup \
-             of the data directory, or start from a snapshot"
+            "the WAL and the database do not match: voting member {id:x} is missing from the database. Restore a backup of the data directory, or restore a snapshot"
         )));
     }
     store.settle_members(&roll.conf_state());

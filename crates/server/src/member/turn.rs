@@ -1,10 +1,10 @@
-//! One turn: everything queued goes through raft, the log's sync, commit, apply and publication.
+//! The raft `Ready` loop. Each step moves queued work through raft, the WAL, commit and apply, then publishes the new state.
 //!
 //! ```text
-//! held proposals, read-index rounds ─► raft.ready() ─► log tasks ─► LogWriter ─► logged(): raft.step(promises)
+//! held proposals, ReadIndex batches ─► raft.ready() ─► WAL tasks ─► WalWriter ─► on_wal_synced(): raft.step(acks)
 //!        ▲                                  │                                              │
 //!        │                                  └─► committed and durable: apply, publish      │
-//!        └────────────────────────────── the next turn ◄───────────────────────────────────┘
+//!        └────────────────────────────── the next step ◄───────────────────────────────────┘
 //! ```
 
 use super::{Asked, Member, Output, Reading};
@@ -13,22 +13,22 @@ use api::raft::{Entry, EntryKind, Message, MessageType};
 use bytes::Bytes;
 use raft::{LOCAL_APPEND_THREAD, LOCAL_APPLY_THREAD, Role};
 
-/// Entries applied in one turn, after which ticks, peers and clients get theirs: some 20 ms of small puts …
+/// Maximum number of entries to apply in one step before yielding to ticks, peers and clients. About 20 ms of small puts.
 const TURN_ENTRIES: usize = 2048;
-/// … and bytes.
+/// Maximum total size of the entries to apply in one step, in bytes.
 const TURN_BYTES: usize = 8 << 20;
 
-/// A read-index round without an answer is asked again (etcd `readIndexRetryTime`).
+/// Time after which a ReadIndex request without a response is retried (etcd `readIndexRetryTime`).
 const READ_INDEX_RETRY_MS: u64 = 500;
 
-/// Keys that are deleted in the time of a small put.
+/// Number of key deletions that take about as long as applying one small put.
 const KEYS_PER_ENTRY: usize = 5;
 
-/// What one turn has applied.
+/// Tracks how much has been applied in the current step, in order to bound its duration.
 #[derive(Default)]
 struct Work {
     applied: usize,
-    /// In small puts.
+    /// Cost of the work so far, where a small put counts as 1.
     entries: usize,
     bytes: usize,
 }
@@ -40,10 +40,10 @@ impl Work {
 }
 
 impl<T> Member<T> {
-    /// Works until nothing is left to be done here, with the log on the same thread.
+    /// Steps the member and executes its WAL tasks on the calling thread, until no WAL tasks remain.
     ///
     /// # Errors
-    /// As [`Member::turn`].
+    /// See [`Member::step`].
     pub fn turn_with(&mut self, log: &mut LogWriter) -> Result<(), Fatal> {
         loop {
             self.turn()?;
@@ -58,25 +58,23 @@ impl<T> Member<T> {
         }
     }
 
-    /// Whoever lost what he acknowledged would help to elect a leader that lacks it, too. Go's members panic then.
+    /// Fails if this member has lost entries that it acknowledged, because its vote could elect a leader without them. Go etcd panics in this case.
     fn check_log(&self) -> Result<(), Fatal> {
         let Some(commit) = self.log_lost else { return Ok(()) };
         Err(Fatal::new(format!(
-            "tocommit({commit}) is out of range [lastIndex({})]: the log lacks entries that this member acknowledged. Was its \
-             data directory put back from an older copy, or damaged? Remove the member from the cluster (etcdctl member \
-             remove {:x}), clear its data directory, and add it again",
+            "tocommit({commit}) is out of range [lastIndex({})]: the raft log is missing entries that this member acknowledged. Its data directory may be corrupted or restored from an older copy. Remove the member from the cluster (etcdctl member remove {:x}), clear its data directory, and add it again",
             self.raft.last_index(),
             self.member_id
         )))
     }
 
-    /// Works until nothing is left that does not wait for the log or for peers, or until enough was applied for one turn.
+    /// Processes queued work until the rest is blocked on the WAL or on peers, or the per-step apply limit is reached.
     ///
     /// # Errors
-    /// The disk failed or state is corrupt: drop the member, answer nobody.
+    /// The disk failed or the state is corrupt. The caller must drop the member without sending further responses.
     pub fn turn(&mut self) -> Result<(), Fatal> {
         self.check_log()?;
-        // State and events of what this turn applies go out before its replies, and after what is queued already.
+        // The new state and its watch events are inserted here: after the outputs already queued, but before this step's replies.
         let mark = self.out.len();
         if !failpoint::mutant!("revokeGuardForgotten") {
             self.follow_leadership();
@@ -119,7 +117,7 @@ impl<T> Member<T> {
         Ok(())
     }
 
-    /// Takes what raft has for others: messages, entries for the log, and what is to be applied here.
+    /// Drains raft's `Ready`s, dispatching read states, peer messages, entries to persist and entries to apply.
     fn hand_out(&mut self) {
         while self.raft.has_ready() {
             let ready = self.raft.ready();
@@ -137,14 +135,14 @@ impl<T> Member<T> {
         self.log_coming = 0;
     }
 
-    /// What the log's writer is to do, in order. All of it must be taken, and then synced.
+    /// Takes the queued WAL tasks. The caller must execute all of them in order and then sync the WAL.
     pub fn take_log_tasks(&mut self) -> Vec<LogTask> {
         std::mem::take(&mut self.log_tasks)
     }
 
-    /// The log's writer did what it was told.
+    /// Handles the result of a WAL sync.
     pub fn logged(&mut self, mut done: Logged) {
-        // Not in order with the rest: a database that waits to be installed waits for the checkpoint that waits for this.
+        // Handle the space and flush results immediately. Deferring them could deadlock, because a snapshot installation waits for the running flush, which waits for this sync.
         (self.log_left, self.log_next) = (done.left, done.next);
         if done.left > self.log_short {
             (self.log_short, self.log_misses) = (0, false);
@@ -164,8 +162,7 @@ impl<T> Member<T> {
         self.settle_logged();
     }
 
-    /// Counts what is durable, in order. A leader's database is installed first, and what this member makes of what came behind it
-    /// waits meanwhile.
+    /// Delivers the raft responses of completed WAL syncs in order. Stops at a snapshot from the leader, which must be installed first.
     pub(super) fn settle_logged(&mut self) {
         while let Some(done) = self.logged.pop_front_if(|done| done.received.is_none()) {
             failpoint::point!("raftBeforeAdvance");
@@ -177,10 +174,10 @@ impl<T> Member<T> {
         }
     }
 
-    /// A leader's database is in place: its snapshot counts.
+    /// Acknowledges an installed database snapshot to raft, then processes the WAL syncs that waited for it.
     pub(super) fn settle_installed(&mut self) {
-        let mut done = self.logged.pop_front().expect("what is installed is at the front until now");
-        assert!(done.received.take().is_some(), "what is installed was received");
+        let mut done = self.logged.pop_front().expect("the WAL sync of the installed snapshot is still queued");
+        assert!(done.received.take().is_some(), "the first deferred WAL sync must carry the installed snapshot");
         self.log_misses = false;
         failpoint::point!("raftBeforeApplySnap");
         done.promises.into_iter().for_each(|promise| self.post(promise));
@@ -191,8 +188,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// One read-index round for all reads that wait; rounds overlap. A round may be lost on its way, or with the leader it was
-    /// asked of: then there is another one for the same reads.
+    /// Sends one ReadIndex request for all queued reads. Several requests can be in flight. A request is retried after a timeout, because it can be lost in the network or in a leader change.
     fn ask_read_index(&mut self) {
         let late = self.now_ms.saturating_sub(READ_INDEX_RETRY_MS);
         let again = self.reads_asked.back().is_some_and(|last| last.asked_ms <= late);
@@ -213,12 +209,12 @@ impl<T> Member<T> {
         self.reads_asked.push_back(Asked { context, asked_ms: self.now_ms, reads });
     }
 
-    /// Rounds whose reads are over, and that no earlier ones wait for.
+    /// Drops the oldest in-flight ReadIndex batches while they have no reads left.
     pub(super) fn tick_reads(&mut self) {
         while self.reads_asked.pop_front_if(|asked| asked.reads.is_empty()).is_some() {}
     }
 
-    /// An answer counts for all who waited when its round was asked: those of earlier rounds, too, and never for later ones.
+    /// Assigns a confirmed read index to its batch of reads and to all earlier batches. It is not valid for later ones.
     fn confirm_reads(&mut self, index: u64, context: &[u8]) {
         let Ok(context) = context.try_into().map(u64::from_be_bytes) else { return };
         if let Some(at) = self.reads_asked.iter().position(|asked| asked.context == context) {
@@ -230,7 +226,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// Whether one of them was a question that leads to a proposal.
+    /// Serves the reads whose read index has been applied. Returns whether one was a Downgrade request, which may have made a proposal.
     fn release_reads(&mut self) -> bool {
         let mut proposed = false;
         let applied = self.applied.index();
@@ -259,8 +255,7 @@ impl<T> Member<T> {
         proposed
     }
 
-    /// Whether an answer rests on this member's leadership alone, and not on what it has applied (etcd
-    /// `FastLeaseKeepAlive`). A lease that is not known may be about to be granted.
+    /// Returns whether `request` is a keepalive that needs only confirmed leadership and need not wait for apply (etcd `FastLeaseKeepAlive`). One for an unknown lease must wait, because the grant may be unapplied.
     fn is_fast(&self, request: &Request) -> bool {
         let known = |lease| self.lessor.time_to_live(lease, self.now_ms).is_some();
         matches!(request, Request::LeaseKeepAlive(r) if self.config.choices.fast_lease_keep_alive && known(r.id))
@@ -277,7 +272,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// Applies what is committed, until that is enough.
+    /// Applies committed entries until none remain or `budget` is exhausted.
     fn apply(&mut self, work: &mut Work) -> Result<(), Fatal> {
         while let Some(message) = self.committed.pop_front() {
             let before = self.done;
@@ -302,7 +297,7 @@ impl<T> Member<T> {
         Ok(())
     }
 
-    /// Raft learns how far a message's entries are applied: clients may know already, and ask for what rests on that.
+    /// Reports to raft that a batch is applied up to position `last`. Clients may already have their responses and send requests that depend on raft knowing this.
     fn acknowledge(&mut self, message: &Message, last: usize) {
         let last = Entry { data: Bytes::new(), ..message.entries[last] };
         for response in &message.responses {
@@ -310,10 +305,10 @@ impl<T> Member<T> {
         }
     }
 
-    /// Ends what is half applied, however long that takes: before the member stops.
+    /// Finishes a partially applied entry without yielding. Called before the member stops.
     ///
     /// # Errors
-    /// As [`Member::turn`].
+    /// See [`Member::step`].
     pub fn apply_whole(&mut self) -> Result<(), Fatal> {
         if self.store.is_half_way() {
             let mark = self.out.len();
@@ -325,7 +320,7 @@ impl<T> Member<T> {
         self.settle_job()
     }
 
-    /// Whether it is applied as a whole.
+    /// Applies an entry. Returns `false` if it is only partially applied and must be resumed.
     fn apply_entry(&mut self, entry: &Entry, work: &mut Work) -> Result<bool, Fatal> {
         match entry.kind {
             EntryKind::Normal => self.apply_normal(entry, work),
@@ -341,7 +336,7 @@ impl<T> Member<T> {
         let keys_max = self.config.choices.keys_at_once;
         let done = match self.store.is_half_way() {
             true => {
-                // What it kept from being seen is shown before the next such request begins.
+                // End the step after this entry, so that the changes it held back are published before another large request starts.
                 work.entries = TURN_ENTRIES;
                 self.store.go_on(keys_max)?
             }
@@ -371,7 +366,7 @@ impl<T> Member<T> {
         failpoint::point!("beforeApplyOneConfChange");
         let done = self.store.apply_conf_change(entry)?;
         if let Some(change) = done.change {
-            // A leader's snapshot may have come meanwhile, whose members raft has already.
+            // Skip raft if a newer snapshot from the leader has already replaced its configuration.
             if self.raft.term(entry.index).is_some() {
                 let state = self.raft.apply_conf_change(&change).map_err(Fatal::new)?;
                 self.store.set_conf_state(&state);
@@ -394,9 +389,9 @@ impl<T> Member<T> {
         self.out.insert(at, Output::Published { applied, changes });
     }
 
-    /// Takes notice of what raft knows: whether this member leads, and in which term. Whoever rests on that (above all what
-    /// expired leases are revoked by) must ask after everything that came was heard, and after the clock's ticks: a leader
-    /// that was paused learns of its successor in the same moment in which it learns how late it is.
+    /// Updates `leader_term` from raft and handles a gain or loss of leadership.
+    ///
+    /// Call this after processing messages and ticks and before any leader-only action, especially lease expiry. A leader that was paused sees the clock jump at the same time as it learns of its successor.
     pub(super) fn follow_leadership(&mut self) {
         let status = self.raft.basic_status();
         let leads = (status.role == Role::Leader).then_some(status.hard_state.term);

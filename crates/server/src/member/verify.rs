@@ -1,5 +1,4 @@
-//! `ETCD_VERIFY`: invariants that production does not pay for, looked at when a member opens and closes, and by the offline
-//! tool when it has made or changed a directory (etcd `server/verify`, `client/pkg/verify`).
+//! Expensive invariant checks, enabled by `ETCD_VERIFY` (etcd `server/verify`, `client/pkg/verify`). They run when a member starts and stops, and after etcdutl creates or modifies a data directory.
 
 use super::{Member, Output, boot};
 use crate::{Fatal, Layout, LogWriter};
@@ -7,21 +6,20 @@ use disk::SharedDisk;
 use store::Store;
 use wal::Wal;
 
-/// What is verified.
+/// Selects which `ETCD_VERIFY` checks run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Verify {
-    /// Files: the page store's pages, its index between the newest snapshot and the end of the log, and that a restart
-    /// changes nothing.
+    /// Checks the backend's pages, that its consistent index is between the newest raft snapshot and the end of the WAL, and that a restart yields the same state.
     pub files: bool,
-    /// State: key index and records, leases and keys, members and configuration.
+    /// Checks that the key index matches the records, leases match their keys, and members match the raft configuration.
     pub state: bool,
 }
 
 impl Verify {
-    /// The variable that asks for it.
+    /// The environment variable that enables verification.
     pub const VARIABLE: &str = "ETCD_VERIFY";
 
-    /// What a value of [`Verify::VARIABLE`] asks for, in any case of letters as in Go; `None` for one that means nothing.
+    /// Parses a value of `ETCD_VERIFY`, ignoring case as Go etcd does. Returns `None` for an unknown value.
     pub fn parse(value: &str) -> Option<Verify> {
         match value.to_lowercase().as_str() {
             "all" => Some(Verify { files: true, state: true }),
@@ -31,7 +29,7 @@ impl Verify {
         }
     }
 
-    /// Whether anything is.
+    /// Returns whether any check is enabled.
     pub fn any(self) -> bool {
         self.files || self.state
     }
@@ -46,10 +44,10 @@ impl Verify {
         Ok(())
     }
 
-    /// Checks the files of a directory that nobody uses. One without a page store or a log is left alone, as in Go.
+    /// Verifies a data directory that is not in use. As in Go etcd, a missing backend or WAL is skipped.
     ///
     /// # Errors
-    /// The first contradiction, or what can't be read.
+    /// An invariant is violated, or a file cannot be read.
     pub fn directory(self, disk: &SharedDisk, layout: &Layout, options: store::Options) -> Result<(), Fatal> {
         let there = |path| disk.exists(path).map_err(|e| Fatal::new(format!("{}: {e}", layout.db.display())));
         if !self.any() || !there(&layout.db)? {
@@ -67,20 +65,19 @@ impl Verify {
     }
 }
 
-/// What people read, whatever was found.
+/// Wraps a verification failure in an error with recovery instructions.
 fn failed(why: impl std::fmt::Display) -> Fatal {
     Fatal::new(format!(
-        "verification failed ({} asks for it): {why}. The files are left as they are: keep a copy of them for a bug report, \
-         then let this member join again with an empty data directory, or restore a backup",
+        "verification failed (enabled by {}): {why}. The files were not modified. Keep a copy for a bug report, then re-add this member with an empty data directory, or restore a backup",
         Verify::VARIABLE
     ))
 }
 
 impl<T> Member<T> {
-    /// Checks a member that has come up, or any other between two turns while no checkpoint runs.
+    /// Verifies the member's invariants. Call it after startup, or between steps while no flush is running.
     ///
     /// # Errors
-    /// The first contradiction.
+    /// Returns the first violation found.
     pub fn verify(&self, verify: Verify) -> Result<(), Fatal> {
         verify.store(&self.store)?;
         if !verify.state {
@@ -90,17 +87,16 @@ impl<T> Member<T> {
             (self.checkpointing.snapshot_index, self.store.consistent_index(), self.raft.last_index());
         if !(snapshot..=last).contains(&index) {
             return Err(failed(format!(
-                "an invariant does not hold: the consistent index {index} is not between the newest snapshot's {snapshot} \
-                 and the log's end {last}"
+                "invariant violated: consistent index {index} is not between snapshot index {snapshot} and last log index {last}"
             )));
         }
         Ok(())
     }
 
-    /// As [`Member::stop`], and then checks what the next start will read.
+    /// Stops the member like [`Member::stop`], and verifies the state that the next start will read.
     ///
     /// # Errors
-    /// The disk failed, or the first contradiction.
+    /// The disk failed, or an invariant is violated.
     pub fn stop_and_verify(mut self, log: LogWriter, verify: Verify, into: &mut Vec<Output<T>>) -> Result<(), Fatal> {
         self.halt(into)?;
         if !self.checkpoint_runs() {

@@ -1,4 +1,4 @@
-//! Attributes, cluster version, storage version and downgrade (reference/semantics.md 10.12, 11.7, 11.10).
+//! Publishes the member's attributes, and manages the cluster version, the storage version and downgrades.
 
 use super::events::minor_text;
 use super::{Internal, Member, Output, request_timeout_ms};
@@ -8,21 +8,22 @@ use api::pb::{etcdserverpb as pb, membershippb};
 use api::version::{self, Version};
 use std::collections::BTreeMap;
 
-/// The leader looks at the cluster version this often (etcd `monitorVersionInterval`).
+/// Interval at which the leader reevaluates the cluster version (etcd `monitorVersionInterval`).
 const VERSION_INTERVAL_MS: u64 = 4000;
-/// Older members write entries in the form of etcd's v2, which Go 3.7 can't read any more.
+/// The first version that writes no v2-format raft entries. Go etcd 3.7 cannot read such entries.
 const FIRST_WITHOUT_V2: Version = Version { major: 3, minor: 6, patch: 0 };
 
-/// What was published and when the next look is due.
+/// State and timers for publishing the member's attributes and monitoring versions.
 #[derive(Debug, Default)]
 pub struct Versions {
     pub(super) published: bool,
     publish_ms: u64,
     version_ms: u64,
-    /// When it is to be looked whether a downgrade is over, and whether the versions that come next are asked for that.
+    /// Time of the next check for a finished downgrade.
     downgrade_ms: u64,
+    /// Whether the next set of peer versions should be checked for a finished downgrade.
     downgrade_asked: bool,
-    /// No note about a schema that can't be lowered before this.
+    /// Earliest time to log again that the storage version cannot be downgraded.
     note_ms: u64,
 }
 
@@ -46,7 +47,7 @@ impl<T> Member<T> {
         self.follow_cluster_version();
     }
 
-    /// etcd `monitorDowngrade`. An only member's downgrade is over when another version runs it.
+    /// Periodically fetches peer versions to detect a finished downgrade (etcd `monitorDowngrade`). A single-member cluster skips this, because its downgrade finishes only when the older binary takes over.
     fn look_for_the_end_of_a_downgrade(&mut self) {
         let every = self.config.choices.downgrade_check_ms;
         let looks = every > 0 && self.leads.is_some() && self.has_peers() && self.lowered().is_some();
@@ -76,7 +77,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// The other members' server versions, as the answer to [`Output::AskVersions`]; `None` of one that gave none.
+    /// Handles the peers' server versions requested by [`Output::FetchVersions`]. A peer that did not respond maps to `None`.
     pub fn peer_versions(&mut self, versions: &BTreeMap<u64, Option<String>>) {
         let others = self.applied.members().into_iter().filter(|m| m.id != self.member_id);
         let known = |id: u64| versions.get(&id)?.as_deref().and_then(Version::parse).map(minor);
@@ -91,7 +92,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// A downgrade is over when every member runs the version it leads to (etcd `CancelDowngradeIfNeeded`).
+    /// Ends the downgrade if every member runs the target version (etcd `CancelDowngradeIfNeeded`).
     fn end_downgrade(&mut self, versions: &[Version]) {
         let Some(target) = self.lowered() else { return };
         if !versions.is_empty() && versions.iter().all(|version| *version == target) {
@@ -101,14 +102,15 @@ impl<T> Member<T> {
         }
     }
 
-    /// Where a downgrade that is under way leads to.
+    /// Returns the target version if a downgrade is in progress.
     fn lowered(&self) -> Option<Version> {
         let downgrade = self.applied.downgrade();
         Version::parse(&downgrade.target_version).filter(|_| downgrade.enabled).map(minor)
     }
 
-    /// `lowest`: of all members, if all are known (etcd `decideClusterVersion`). At first the cluster has the lowest there
-    /// is, or the lowest there could be; then it is only raised, or lowered by a downgrade, when all are known.
+    /// Proposes a new cluster version if needed (etcd `decideClusterVersion`). `lowest` is the lowest member version, or `None` if any is unknown.
+    ///
+    /// A new cluster starts at `lowest`, or else at the minimum supported version. After that, the version changes only when all member versions are known, and decreases only during a downgrade.
     fn decide_cluster_version(&mut self, lowest: Option<Version>) {
         let current = self.applied.cluster_version().and_then(Version::parse);
         let target = match (current, lowest, self.lowered()) {
@@ -132,11 +134,11 @@ impl<T> Member<T> {
         }
     }
 
-    /// The schema follows the cluster version, but not down to one that can't read the log behind the last snapshot.
+    /// Updates the storage version to match the cluster version, and publishes the change. It is never lowered to a version that cannot read the WAL entries after the last raft snapshot.
     fn follow_cluster_version(&mut self) {
         let lowest = Version::parse(version::MIN_CLUSTER);
         let cluster = self.applied.cluster_version().and_then(Version::parse);
-        // At the lowest there is the cluster has not decided yet. It is looked at again with the next tick.
+        // The minimum version means that the cluster version is not decided yet. The next tick checks again.
         let Some(cluster) = cluster.filter(|cluster| Some(*cluster) != lowest && !self.store.is_half_way()) else {
             return;
         };
@@ -145,7 +147,7 @@ impl<T> Member<T> {
         }
     }
 
-    /// Whether the schema changed.
+    /// Sets the storage version for cluster version `cluster`, if the WAL allows it. Returns whether it changed.
     fn follow_schema(&mut self, cluster: Version) -> bool {
         let target = storage_version(cluster);
         let current = self.store.storage_version().map(str::to_owned);
@@ -167,14 +169,13 @@ impl<T> Member<T> {
         if self.now_ms >= self.versions.note_ms {
             self.versions.note_ms = self.now_ms + VERSION_INTERVAL_MS;
             let error = format!(
-                "cannot downgrade storage, WAL contains newer entries (of {needed}); retrying after the next snapshot"
+                "cannot downgrade storage, WAL contains newer entries (version {needed}); retrying after the next snapshot"
             );
             tracing::error!(cluster_version = %cluster, error, "failed to update storage version");
         }
     }
 
-    /// The oldest version that can replay what is behind the newest snapshot. What is no longer in memory could be anything;
-    /// the next snapshot puts it behind.
+    /// Returns the oldest etcd version that can replay the entries after the newest raft snapshot. If some are no longer in memory, conservatively returns the current version until the next snapshot covers them.
     fn oldest_reader_of_log(&self) -> Version {
         let (storage, from) = (self.raft.storage(), self.checkpointing.snapshot_index + 1);
         if storage.first_index() > from {
@@ -192,15 +193,14 @@ impl<T> Member<T> {
         }
         let Some((from, to)) = from.and_then(Version::parse).zip(Version::parse(to)) else { return };
         if to < from {
-            // An older binary starts from the newest `.snap`: it must hold the lowered version.
+            // The older binary starts from the newest `.snap` file, so that file must contain the downgraded version.
             self.checkpointing.force_snapshot = true;
             tracing::info!(prev_cluster_version = %from, new_cluster_version = %to, "Cluster version downgrade detected, forcing snapshot");
         }
         self.leave_v2_behind(to);
     }
 
-    /// What members of 3.5 wrote into the log Go 3.7 can't read, be it its own log or a leader's: it ends with a panic. Past
-    /// 3.5 a `.snap` puts that behind, and nobody is sent it any more.
+    /// Forces a raft snapshot that covers any v2-format entries, once the cluster version is 3.6 or later. They are then neither replayed nor sent to peers. Members running 3.5 write such entries, and Go etcd 3.7 panics on them.
     pub(super) fn leave_v2_behind(&mut self, cluster: Version) {
         if cluster < FIRST_WITHOUT_V2 {
             return;
@@ -210,7 +210,7 @@ impl<T> Member<T> {
         if let Some(last) = entries.iter().rfind(|entry| store::is_v2(entry)) {
             self.checkpointing.force_snapshot = true;
             self.checkpointing.last_v2 = last.index;
-            self.out.push(Output::Note(format!("members of 3.5 wrote up to entry {}; forcing a snapshot", last.index)));
+            self.out.push(Output::Note(format!("raft log has v2 entries from etcd 3.5 up to index {}; forcing a snapshot", last.index)));
         }
     }
 
@@ -227,14 +227,14 @@ impl<T> Member<T> {
                 self.judge_downgrade(ticket, who, &request);
                 Ok(())
             }
-            // What was enabled before, wherever it was, must be known here (Go's `LinearizableReadNotify`).
+            // Use a linearizable read, so that a downgrade enabled through another member is visible (etcd `LinearizableReadNotify`).
             Ok(DowngradeAction::Validate | DowngradeAction::Enable) => {
                 self.read(ticket, who, Request::Downgrade(request))
             }
         }
     }
 
-    /// This member has applied what was committed when it was asked.
+    /// Validates or enables a downgrade. The caller must have completed a linearizable read.
     pub(super) fn judge_downgrade(&mut self, ticket: T, who: &Who, request: &pb::DowngradeRequest) {
         let outcome = match self.check_downgrade(&request.version) {
             Err(e) => {
@@ -285,22 +285,22 @@ impl<T> Member<T> {
 }
 
 fn own_version() -> Version {
-    Version::parse(version::CLUSTER).expect("a constant")
+    Version::parse(version::CLUSTER).expect("the cluster version constant is valid")
 }
 
-/// Whether a downgrade leads from one version to the other: one minor version at a time.
+/// Returns whether the downgrade target is exactly one minor version below `from`.
 fn follows(lowered: Version, from: Version) -> bool {
     lowered.major == from.major && lowered.minor + 1 == from.minor
 }
 
-/// Patches make no difference to a cluster.
+/// Clears the patch level, which cluster versions ignore.
 fn minor(version: Version) -> Version {
     Version { patch: 0, ..version }
 }
 
-/// The schema of a cluster version; 3.5 and older have no field for it.
+/// Returns the storage version for a cluster version, or `None` for 3.5 and older, which do not store one.
 fn storage_version(cluster: Version) -> Option<String> {
-    let own = Version::parse(version::STORAGE).expect("a constant");
+    let own = Version::parse(version::STORAGE).expect("the storage version constant is valid");
     let minimum = Version { major: 3, minor: 6, patch: 0 };
     (cluster >= minimum).then(|| cluster.min(own).to_string())
 }

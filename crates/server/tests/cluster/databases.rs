@@ -1,4 +1,4 @@
-//! Members that are too far behind, and get their leader's database.
+//! Tests of lagging followers that receive a database snapshot from the leader.
 
 use crate::world::*;
 use api::pb::etcdserverpb as pb;
@@ -24,12 +24,12 @@ fn a_follower_too_far_behind_gets_the_leaders_database() {
         world.pass(2000);
         world.run_jobs();
         world.pass(500);
-        assert!(world.snapshots > 0, "the log still has what it needs");
-        assert!(!world.node(late).jobs.is_empty(), "the database is a job, and everything else goes on");
-        if killed != Some("before it is in place") {
+        assert!(world.snapshots > 0, "no database snapshot was sent");
+        assert!(!world.node(late).jobs.is_empty(), "the snapshot should be installed by a background job");
+        if killed != Some("before install") {
             let puts = world.node(late).member.figures().counts.puts;
             world.run_jobs();
-            assert!(puts > 0 && world.node(late).member.figures().counts.puts >= puts, "metrics never go back");
+            assert!(puts > 0 && world.node(late).member.figures().counts.puts >= puts, "counters must not decrease");
         }
         if killed.is_some() {
             world.restart(late);
@@ -44,7 +44,7 @@ fn a_follower_too_far_behind_gets_the_leaders_database() {
     }
 }
 
-/// To put a database of gigabytes in place takes minutes: its member stores entries and votes meanwhile, as Go's does.
+/// Installing a multi-gigabyte database snapshot takes minutes. As in Go etcd, the member keeps appending entries and voting meanwhile.
 #[test]
 fn a_cluster_goes_on_with_a_member_that_installs_a_database() {
     for leader_dies in [false, true] {
@@ -58,7 +58,7 @@ fn a_cluster_goes_on_with_a_member_that_installs_a_database() {
         world.pass(2000);
         world.run_jobs();
         world.pass(500);
-        assert!(world.snapshots > 0 && !world.node(late).jobs.is_empty(), "the database is there, and not in place");
+        assert!(world.snapshots > 0 && !world.node(late).jobs.is_empty(), "the snapshot should be received but not yet installed");
         world.cut.insert(if leader_dies { leader } else { other });
         world.pass(if leader_dies { 10_000 } else { 0 });
         let leads = if leader_dies { other } else { leader };
@@ -71,7 +71,7 @@ fn a_cluster_goes_on_with_a_member_that_installs_a_database() {
     }
 }
 
-/// A cluster whose member 3 is away, and needs more than logs in memory have. Answers who leads.
+/// Partitions member 3 until it needs a database snapshot, then reconnects it. Returns the leader's ID.
 fn with_one_behind(world: &mut World) -> u64 {
     world.cut.insert(3);
     let leader = world.leader();
@@ -82,12 +82,11 @@ fn with_one_behind(world: &mut World) -> u64 {
     world.run_jobs();
     world.cut.clear();
     world.pass(2000);
-    assert!(!world.node(leader).jobs.is_empty(), "a checkpoint is made for who is behind");
+    assert!(!world.node(leader).jobs.is_empty(), "the leader should flush for the lagging follower's snapshot");
     leader
 }
 
-/// The image is of the moment in which its checkpoint began. What is applied while that is written is still in the log when the
-/// follower has the image: else it would need the next one, and so on for as long as clients are busy.
+/// A database snapshot reflects the state when its flush began. Later entries must stay in the raft log until the follower has installed it. Otherwise the follower would need one snapshot after another under sustained writes.
 #[test]
 fn a_slow_checkpoint_is_followed_from_the_log() {
     let mut world = World::keeping(100, &[1, 2, 3]);
@@ -97,7 +96,7 @@ fn a_slow_checkpoint_is_followed_from_the_log() {
     }
     world.pass(300);
     world.run_jobs();
-    // The follower installs it, while more comes.
+    // More writes arrive while the follower installs the snapshot.
     for n in 0..500 {
         world.put(leader, &format!("later{n}"));
     }
@@ -106,10 +105,10 @@ fn a_slow_checkpoint_is_followed_from_the_log() {
     world.pass(1000);
     assert_eq!((world.snapshots, world.hashes().len()), (1, 1));
     let storage = world.node(leader).member.raft().storage();
-    assert!(storage.last_index() - storage.first_index() < 250, "who has passed the image holds nobody up");
+    assert!(storage.last_index() - storage.first_index() < 250, "the log should be compacted once the follower has caught up");
 }
 
-/// The transport ends a transfer to a removed member without a word.
+/// The transport aborts a snapshot transfer to a removed member without reporting a result.
 #[test]
 fn a_member_removed_while_it_gets_the_database_does_not_keep_the_log_long() {
     let mut world = World::keeping(100, &[1, 2, 3]);
@@ -119,7 +118,7 @@ fn a_member_removed_while_it_gets_the_database_does_not_keep_the_log_long() {
         world.node(leader).member.checkpointed(now_ms, job.run(&|_| ()).unwrap()).unwrap();
     }
     world.settle();
-    assert_eq!(world.images.len(), 1, "it is on its way");
+    assert_eq!(world.images.len(), 1, "the snapshot should be in flight");
     world.connect_all();
     let removal = world.ask(leader, Request::MemberRemove(pb::MemberRemoveRequest { id: 3 }));
     world.pass(1000);
@@ -129,10 +128,10 @@ fn a_member_removed_while_it_gets_the_database_does_not_keep_the_log_long() {
     }
     world.pass(300);
     let storage = world.node(leader).member.raft().storage();
-    assert!(storage.last_index() - storage.first_index() < 250, "nobody wants it any more");
+    assert!(storage.last_index() - storage.first_index() < 250, "the log should be compacted after the member is removed");
 }
 
-/// Entries enough that a `.snap` is due, at a member that then falls so far behind that it gets the leader's database.
+/// Writes enough entries that a `.snap` file is due, then partitions member `lagging` until it needs a database snapshot.
 fn fall_behind(world: &mut World, leader: u64, late: u64) {
     for n in 0..1100 {
         world.put(leader, &format!("k{}", n % 50));
@@ -140,20 +139,20 @@ fn fall_behind(world: &mut World, leader: u64, late: u64) {
     world.pass(6000);
     assert!(
         world.node(late).jobs.is_empty() == world.stuck.contains(&late),
-        "a checkpoint is made when its log is synced"
+        "a flush job should start only once the WAL is synced"
     );
     world.cut.insert(late);
     for n in 0..3000 {
         world.put(leader, &format!("k{}", n % 50));
     }
-    // The others finish the checkpoint of their first 1000 entries; the next one is due at once.
+    // The other members finish flushing their first 1000 entries, and their next flush is due immediately.
     let kept = std::mem::take(&mut world.node(late).jobs);
     world.run_jobs();
     world.node(late).jobs = kept;
     world.pass(6000);
 }
 
-/// Checkpoints of all but one run, and the database gets to that one.
+/// Runs the flush jobs of all members except `lagging`, and delivers a database snapshot to that member.
 fn bring_the_database(world: &mut World, late: u64) {
     let kept = std::mem::take(&mut world.node(late).jobs);
     world.run_jobs();
@@ -163,11 +162,10 @@ fn bring_the_database(world: &mut World, late: u64) {
     world.run_jobs();
     world.node(late).jobs = kept;
     world.pass(500);
-    assert!(world.snapshots > 0, "the log still has what it needs");
+    assert!(world.snapshots > 0, "no database snapshot was sent");
 }
 
-/// A checkpoint that waits for the log, and a leader's database that waits for that checkpoint, reach the log's writer in one
-/// go: neither is to wait for the other. (Seed 77 of the first cluster seeds.)
+/// A flush waits for a WAL sync, and a snapshot installation waits for that flush. They must not deadlock when one WAL batch contains both. Found by simulation seed 77.
 #[test]
 fn a_database_that_waits_for_a_checkpoint_does_not_keep_it_from_what_it_waits_for() {
     let mut world = World::new(&[1, 2, 3]);
@@ -177,12 +175,12 @@ fn a_database_that_waits_for_a_checkpoint_does_not_keep_it_from_what_it_waits_fo
         world.put(leader, &format!("k{}", n % 50));
     }
     world.stuck.insert(late);
-    // A second `.snap` is due as soon as the first is written, and waits for the stuck log.
+    // A second `.snap` file is due as soon as the first is written, and waits for the stalled WAL.
     world.run_jobs();
     fall_behind(&mut world, leader, late);
     bring_the_database(&mut world, late);
     world.stuck.clear();
-    for _ in ["the checkpoint", "the database"] {
+    for _ in ["flush", "install"] {
         world.pass(2000);
         world.run_jobs();
     }
@@ -192,8 +190,7 @@ fn a_database_that_waits_for_a_checkpoint_does_not_keep_it_from_what_it_waits_fo
     assert_eq!(world.node(late).member.applied().revision(), revision);
 }
 
-/// A `.snap` of the member's own that was being written when the leader's database came is recorded behind the leader's
-/// snapshot: the log is not to be replayed from there, where its entries end in a gap. (Seed 7 of the first cluster seeds.)
+/// A local `.snap` file can finish after a newer snapshot from the leader. WAL replay must not start from the local one, because the entries after it have a gap. Found by simulation seed 7.
 #[test]
 fn a_snapshot_that_a_leaders_has_overtaken_is_not_where_the_log_begins() {
     let mut world = World::new(&[1, 2, 3]);
@@ -201,9 +198,9 @@ fn a_snapshot_that_a_leaders_has_overtaken_is_not_where_the_log_begins() {
     let late = if leader == 1 { 2 } else { 1 };
     fall_behind(&mut world, leader, late);
     bring_the_database(&mut world, late);
-    assert!(!world.node(late).jobs.is_empty(), "its own is still being written");
+    assert!(!world.node(late).jobs.is_empty(), "the local snapshot should still be in progress");
     world.run_jobs();
-    assert!(!world.node(late).jobs.is_empty(), "the database takes its place after that");
+    assert!(!world.node(late).jobs.is_empty(), "the install job should follow the local snapshot");
     world.run_jobs();
     let revision = world.put(leader, "after");
     world.pass(1500);
@@ -213,8 +210,7 @@ fn a_snapshot_that_a_leaders_has_overtaken_is_not_where_the_log_begins() {
     assert_eq!(world.node(late).member.applied().revision(), revision);
 }
 
-/// A member died before it had synced that a leader's database is to take its own's place, and reads that record when it comes
-/// up. What is read may be gone after the next crash: it is made durable first. (Seed 20198.)
+/// A member crashes before syncing the WAL record of a received snapshot, then reads that record at startup. It must sync the record before replacing the backend, because a second crash could lose it. Found by simulation seed 20198.
 #[test]
 fn a_database_takes_its_place_when_the_log_that_says_so_is_durable() {
     for operations in 0.. {
@@ -231,10 +227,10 @@ fn a_database_takes_its_place_when_the_log_that_says_so_is_durable() {
         world.pass(2000);
         world.stuck.insert(late);
         world.run_jobs();
-        assert!(world.snapshots > 0, "the log still has what it needs");
+        assert!(world.snapshots > 0, "no database snapshot was sent");
         let Node { disk, mut log, held, .. } = world.nodes.remove(&late).unwrap();
         held.into_iter().for_each(|task| log.take(task).unwrap());
-        // Written, not synced.
+        // Fail the sync, so that the record is written but not durable.
         disk.inject(disk::Fault::Sync { after: 0 });
         assert!(log.sync().is_err());
         drop(log);
@@ -251,13 +247,13 @@ fn a_database_takes_its_place_when_the_log_that_says_so_is_durable() {
             panic!("crashed after {operations} operations: {e}");
         }
         if !crashed {
-            assert!(operations > 10, "coming up takes some operations");
+            assert!(operations > 10, "startup should take more than 10 disk operations");
             return;
         }
     }
 }
 
-/// The leader changed while its database was on the way. The file would take the room of the next one.
+/// The leader changes during a snapshot transfer. The stale file must be deleted to leave disk space for the next snapshot.
 #[test]
 fn a_database_that_raft_does_not_take_is_deleted() {
     let mut world = World::new(&[1, 2, 3]);
@@ -276,7 +272,7 @@ fn a_database_that_raft_does_not_take_is_deleted() {
             world.settle();
             world.images.pop()
         })
-        .expect("a database is sent");
+        .expect("a database snapshot is sent");
     let index = message.snapshot.as_ref().unwrap().metadata.index;
     let name = server::member::image_name(index);
     let is_there = |world: &mut World| world.node(late).disk.list().iter().any(|path| path.ends_with(&name));
@@ -284,8 +280,8 @@ fn a_database_that_raft_does_not_take_is_deleted() {
     let old = api::raft::Message { term: 1, ..message.clone() };
     assert!(is_there(&mut world) && old.term < message.term);
     world.carry(old);
-    assert!(!is_there(&mut world), "it waits for nobody");
-    // Should the message come once more, there is nothing to install.
+    assert!(!is_there(&mut world), "the stale snapshot file should be deleted");
+    // A repeated `MsgSnap` is ignored, because its file is gone.
     world.carry(message.clone());
     world.settle();
     assert!(world.node(late).jobs.is_empty());

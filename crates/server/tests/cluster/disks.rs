@@ -1,4 +1,4 @@
-//! Disks that are full, stand still, or lost something.
+//! Tests with disks that are full, stall or lose data.
 
 use crate::world::*;
 use api::pb::etcdserverpb as pb;
@@ -15,11 +15,11 @@ fn a_leader_whose_disk_stands_still_hands_over_and_loses_nothing() {
     world.stuck.insert(leader);
     let waiting = world.ask(leader, put("k"));
     world.pass(TICK_MS * (ELECTION_TICKS - 2));
-    assert_eq!(world.node(leader).member.leader(), leader, "a hiccup is no reason");
+    assert_eq!(world.node(leader).member.leader(), leader, "a short stall must not transfer leadership");
     world.pass(5 * TICK_MS);
     let next = world.node(leader).member.leader();
     assert!(next != leader && next != 0, "{next}");
-    assert!(!world.answers.contains_key(&waiting), "nothing is applied, and so answered, before it is in the own log");
+    assert!(!world.answers.contains_key(&waiting), "no response may be sent before the entry is in the local WAL");
     let revision = world.put(next, "later");
     world.stuck.clear();
     world.pass(300);
@@ -33,13 +33,13 @@ fn a_leader_whose_disk_is_full_hands_over_and_serves_deletes() {
     let leader = world.leader();
     world.connect_all();
     world.node(leader).disk.inject(Fault::Full(0));
-    // The segment that is there still takes some: puts until the last quarter of it is begun.
+    // Puts succeed until they reach the last quarter of the current WAL segment.
     let filled = (0..200).find(|n| {
         let big = pb::PutRequest { key: format!("k{n}").into(), value: vec![7; 2000].into(), ..Default::default() };
         world.answer(leader, Request::Put(big)) == Err(api::Error::NoSpace)
     });
     assert!(filled.is_some_and(|n| n > 5), "refused at {filled:?}");
-    assert_eq!(world.node(leader).member.leader(), leader, "who refuses puts still leads");
+    assert_eq!(world.node(leader).member.leader(), leader, "leadership should not move before the next tick");
     let delete = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
     assert!(world.answer(leader, Request::DeleteRange(delete)).is_ok());
     world.pass(2 * TICK_MS);
@@ -67,11 +67,11 @@ fn a_follower_whose_disk_is_full_lives_and_catches_up_when_there_is_room() {
         revision = world.node(leader).member.applied().revision();
     }
     world.pass(1000);
-    assert!(world.node(full).member.applied().revision() < revision, "it has no room for what the others took");
+    assert!(world.node(full).member.applied().revision() < revision, "the follower with a full disk should lag");
     let delete = pb::DeleteRangeRequest { key: "k0".into(), ..Default::default() };
-    assert_eq!(world.answer(full, Request::DeleteRange(delete)), Err(api::Error::NoSpace), "it could not answer");
+    assert_eq!(world.answer(full, Request::DeleteRange(delete)), Err(api::Error::NoSpace), "a follower that cannot append must reject deletes too");
     world.node(full).disk.inject(Fault::Heal);
-    for _ in ["the log's rest", "a database, perhaps"] {
+    for _ in ["remaining entries", "possible snapshot"] {
         world.pass(3000);
         world.run_jobs();
     }
@@ -89,12 +89,12 @@ fn where_all_disks_are_full_what_makes_room_is_taken_though_a_big_put_was_not() 
     let put =
         |bytes| Request::Put(pb::PutRequest { key: "k".into(), value: vec![7; bytes].into(), ..Default::default() });
     let refused = (0..20).find(|_| world.answer(leader, put(20_000)) == Err(api::Error::NoSpace));
-    assert!(refused.is_some_and(|n| n > 1), "segments are there, and take some: {refused:?}");
-    assert_eq!(world.answer(leader, put(1)), Err(api::Error::NoSpace), "the rest is not for puts");
+    assert!(refused.is_some_and(|n| n > 1), "some puts should fit in the preallocated segments: {refused:?}");
+    assert_eq!(world.answer(leader, put(1)), Err(api::Error::NoSpace), "puts must not use the reserved WAL space");
     let delete = || Request::DeleteRange(pb::DeleteRangeRequest { key: "k".into(), ..Default::default() });
     for at in [leader, other] {
         let answer = world.answer(at, delete());
-        assert!(answer.is_ok(), "through {at}, the leader being {leader}: {answer:?}");
+        assert!(answer.is_ok(), "delete via member {at} (leader {leader}) failed: {answer:?}");
     }
     let revision = world.node(leader).member.applied().revision();
     let compact = |revision| Request::Compact(pb::CompactionRequest { revision, physical: false });
@@ -110,15 +110,15 @@ fn where_all_disks_are_full_leadership_does_not_go_round_at_every_tick() {
     world.nodes.values().for_each(|node| node.disk.inject(Fault::Full(0)));
     let big = || Request::Put(pb::PutRequest { key: "k".into(), value: vec![7; 2000].into(), ..Default::default() });
     let refused = (0..200).any(|_| world.answer(leader, big()) == Err(api::Error::NoSpace));
-    assert!(refused, "all logs are nearly full");
+    assert!(refused, "the WALs should have filled up");
     let term = world.node(leader).member.applied().term();
     world.pass(8 * TICK_MS * ELECTION_TICKS);
     let now = world.leader();
     let later = world.node(now).member.applied().term();
-    assert!((1..=3).contains(&(later - term)), "each hands over once at most: {term} to {later}");
+    assert!((1..=3).contains(&(later - term)), "each member should transfer leadership at most once: term {term} to {later}");
 }
 
-/// A checkpoint writes the neighbours of what is deleted anew: of large values, far more than was deleted.
+/// A flush rewrites the records that share a page with deleted ones. With large values, that is far more data than was deleted.
 #[test]
 fn a_compaction_among_large_values_waits_for_checkpoints() {
     let mut world = World::new(&[1]);
@@ -135,7 +135,7 @@ fn a_compaction_among_large_values_waits_for_checkpoints() {
     for _ in ["the first batch", "16 MiB", "16 MiB"] {
         world.pass(1000);
         world.run_jobs();
-        assert!(world.node(leader).member.is_compacting(), "three checkpoints would have to write 45 MB");
+        assert!(world.node(leader).member.is_compacting(), "rewriting 45 MB should take more than three flushes");
     }
     world.run_jobs();
     assert!(!world.node(leader).member.is_compacting());
@@ -186,7 +186,7 @@ fn a_checkpoint_that_finds_no_room_is_made_when_there_is_some() {
             ..Default::default()
         })
     };
-    // More than a checkpoint waits for, and one has begun.
+    // Write enough to start a flush.
     (0..70).for_each(|n| assert!(world.answer(leader, put(n)).is_ok()));
     assert_eq!(world.node(leader).jobs.len(), 1);
     world.node(leader).disk.inject(Fault::Full(0));
@@ -199,7 +199,7 @@ fn a_checkpoint_that_finds_no_room_is_made_when_there_is_some() {
     assert!(world.answer(leader, Request::DeleteRange(delete)).is_ok());
     let hashes = world.hashes();
     world.node(leader).disk.inject(Fault::Heal);
-    for _ in ["what was refused", "what came meanwhile"] {
+    for _ in ["retried flush", "later changes"] {
         world.pass(6000);
         world.run_jobs();
     }
@@ -213,7 +213,7 @@ fn a_checkpoint_that_finds_no_room_is_made_when_there_is_some() {
     assert_eq!(member.applied().hash_kv(0, &|_| ()).unwrap(), hash);
 }
 
-/// What was proposed while a process slept was not waited for all that time.
+/// The time that the process was paused must not count as time spent waiting for the WAL.
 #[test]
 fn a_leader_that_wakes_up_does_not_take_its_disk_for_stuck() {
     let mut world = World::new(&[1, 2, 3]);
@@ -247,8 +247,7 @@ fn a_follower_whose_disk_stands_still_disturbs_nobody() {
     assert_eq!(world.hashes().len(), 1);
 }
 
-/// A commit index alone is not synced. What the page store holds is committed all the same: else a `.snap` of it would be past
-/// what the log says. (Seed 671 of the first cluster seeds.)
+/// The commit index is not synced on its own, so a restart must raise it to the backend's consistent index. Otherwise a `.snap` file could be ahead of the WAL's commit index. Found by simulation seed 671.
 #[test]
 fn what_the_page_store_holds_is_committed_whatever_the_log_says() {
     let mut world = World::new(&[1, 2, 3]);
@@ -259,7 +258,7 @@ fn what_the_page_store_holds_is_committed_whatever_the_log_says() {
     }
     world.pass(6000);
     let now_ms = world.now_ms;
-    let job = world.node(late).jobs.pop_front().expect("a checkpoint is due");
+    let job = world.node(late).jobs.pop_front().expect("a flush is due");
     let done = job.run(&|_| ()).unwrap();
     world.node(late).member.checkpointed(now_ms, done).unwrap();
     world.cut.insert(late);
@@ -268,7 +267,7 @@ fn what_the_page_store_holds_is_committed_whatever_the_log_says() {
     assert!(status.raft_applied_index > 50 && status.raft_index >= status.raft_applied_index, "{status:?}");
 }
 
-/// A data directory that was put back from an older copy.
+/// Simulates a data directory that was restored from an older copy.
 #[test]
 fn who_lost_what_it_acknowledged_stops_before_it_votes() {
     let mut world = World::new(&[1, 2, 3]);
@@ -297,14 +296,14 @@ fn a_compaction_deletes_what_there_is_no_room_to_write() {
     let mut world = World::new(&[1]);
     let leader = world.leader();
     let put = || Request::Put(pb::PutRequest { key: "k".into(), value: vec![7; 2000].into(), ..Default::default() });
-    // Nine batches, none of them in the page store.
+    // Write nine compaction batches of revisions without flushing them.
     (0..900).for_each(|_| assert!(world.answer(leader, put()).is_ok()));
     world.node(leader).disk.inject(Fault::Full(512 << 10));
     world.run_jobs();
     world.pass(2000);
     assert_eq!(world.answer(leader, put()), Err(api::Error::NoSpace));
     assert!(world.answer(leader, Request::Compact(pb::CompactionRequest { revision: 901, physical: false })).is_ok());
-    for _ in ["a batch", "as much as may be"] {
+    for _ in ["one batch", "maximum batches"] {
         world.pass(3000);
         world.run_jobs();
     }

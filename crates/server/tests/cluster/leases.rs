@@ -1,4 +1,4 @@
-//! Leases while leaders change.
+//! Tests of leases across leader changes.
 
 use crate::world::*;
 use api::pb::etcdserverpb as pb;
@@ -6,8 +6,7 @@ use server::access::{self, Client, User};
 use server::{Request, Response, Who};
 use std::sync::Arc;
 
-/// A deposed leader that stood still learns of its successor in the moment in which its leases seem to have run out: it must
-/// not have them revoked by the successor. (Seed 98.)
+/// When a paused leader resumes, its leases appear expired just as it learns of its successor. It must not forward revocations to the new leader. Found by simulation seed 98.
 #[test]
 fn a_leader_that_was_paused_does_not_have_leases_revoked_by_its_successor() {
     let mut world = World::new(&[1, 2, 3]);
@@ -15,7 +14,7 @@ fn a_leader_that_was_paused_does_not_have_leases_revoked_by_its_successor() {
     let grant = Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 5, id: 7 });
     assert!(world.answer(old, grant).is_ok());
     world.pass(3000);
-    // It stands still: no ticks, and what comes is kept.
+    // Pause the leader, so that it gets no ticks or messages.
     let paused = world.nodes.remove(&old).unwrap();
     let new = world.leader();
     let renew = || Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 });
@@ -25,7 +24,7 @@ fn a_leader_that_was_paused_does_not_have_leases_revoked_by_its_successor() {
     }
     world.nodes.insert(old, paused);
     let now_ms = world.now_ms;
-    // The new leader's heartbeat, then the clock.
+    // Deliver the new leader's heartbeat before the old leader's clock advances.
     world.node(new).member.tick(now_ms + TICK_MS);
     for message in world.work(new) {
         world.carry(message);
@@ -33,18 +32,17 @@ fn a_leader_that_was_paused_does_not_have_leases_revoked_by_its_successor() {
     world.node(old).member.tick(now_ms + TICK_MS);
     world.settle();
     world.pass(1000);
-    assert!(world.node(new).member.applied().lease(7).is_some(), "it was renewed a second ago");
+    assert!(world.node(new).member.applied().lease(7).is_some(), "the lease was renewed a second ago and must still exist");
 }
 
-/// Whoever renews a lease that has just run out waits for its revocation. A leader that is deposed meanwhile does not revoke
-/// it, and its successor gives it time anew: the successor is to be asked. (Scenario t19, seed 1.)
+/// A keepalive for a lease that has just expired waits for the revocation. If the leader is deposed first, its successor restarts the TTL, so the keepalive must be forwarded. Found by simulation scenario t19, seed 1.
 #[test]
 fn a_renewal_that_waits_for_a_revocation_goes_to_the_next_leader() {
     let mut world = World::new(&[1, 2, 3]);
     let old = world.leader();
     assert!(world.answer(old, Request::LeaseGrant(pb::LeaseGrantRequest { ttl: 5, id: 7 })).is_ok());
     let renewal = || Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id: 7 });
-    // It has run out, and what ran out has not been looked at yet: at some time in the half second between two looks.
+    // Find a moment after the lease has expired but before the next expiry scan, which runs every 500 ms.
     let waits = (0..10)
         .find_map(|n| {
             world.pass(5000 + n * TICK_MS);
@@ -59,18 +57,17 @@ fn a_renewal_that_waits_for_a_revocation_goes_to_the_next_leader() {
                 None => Some(ticket),
             }
         })
-        .expect("one of them was asked in time");
+        .expect("one keepalive should arrive between the expiry and the scan");
     world.cut.insert(old);
     let new = world.leader();
     world.cut.clear();
     world.pass(1000);
     assert_ne!(old, new);
-    assert!(world.node(new).member.applied().lease(7).is_some(), "the next leader gave it time anew");
+    assert!(world.node(new).member.applied().lease(7).is_some(), "the new leader should have restarted the lease's TTL");
     assert!(world.forwarded.contains(&waits));
 }
 
-/// More leases ran out at once than are revoked at once. One whose turn has not come is revoked by its owner, who grants another of
-/// the same id: that one has run out as little as any new one.
+/// More leases expire than can be revoked concurrently. A client revokes one that is still queued and grants a new lease with the same ID. The queued expiry must not revoke the new lease.
 #[test]
 fn a_lease_that_was_granted_anew_is_not_revoked_for_the_one_before() {
     const LAST: i64 = 17;
@@ -80,7 +77,7 @@ fn a_lease_that_was_granted_anew_is_not_revoked_for_the_one_before() {
     for id in 1..=LAST {
         assert!(world.answer(leader, grant(id, 5)).is_ok());
     }
-    // Revocations are proposed, and not applied yet.
+    // Stall the WAL, so that revocations are proposed but not applied.
     world.stuck.insert(leader);
     world.pass(6000);
     let revoked = world.ask(leader, Request::LeaseRevoke(pb::LeaseRevokeRequest { id: LAST }));
@@ -92,8 +89,7 @@ fn a_lease_that_was_granted_anew_is_not_revoked_for_the_one_before() {
     assert_eq!(left, [LAST]);
 }
 
-/// Changes of membership that a leader does not let into its log leave empty entries there, as the first of its term is one: they
-/// gave leases time anew, also those whose revocation was under way. (Seed 2808.)
+/// Raft replaces a rejected conf change with an empty entry, which looks like a new leader's no-op. It must not restart lease TTLs, because revocations may be in flight. Found by simulation seed 2808.
 #[test]
 fn a_change_of_membership_that_is_left_out_gives_leases_no_time() {
     let mut world = World::new(&[1, 2, 3]);
@@ -108,12 +104,12 @@ fn a_change_of_membership_that_is_left_out_gives_leases_no_time() {
         world.node(leader).member.call_as(now, port, &Who::Member, update);
     }
     world.settle();
-    assert_eq!(world.node(leader).member.applied().index(), index + 2, "the second one is there, and empty");
+    assert_eq!(world.node(leader).member.applied().index(), index + 2, "the second change should become an empty entry");
     let left = Request::LeaseTimeToLive(pb::LeaseTimeToLiveRequest { id: 7, keys: false });
     assert!(matches!(world.answer(leader, left), Ok(Response::LeaseTimeToLive(r)) if r.ttl <= 2));
 }
 
-/// It promises no TTL that its successor knows nothing of. (Go: `ensureLeadership`.)
+/// An isolated leader must not grant a TTL that its successor does not know about (etcd `ensureLeadership`).
 #[test]
 fn a_leader_without_followers_renews_no_lease() {
     let mut world = World::new(&[1, 2, 3]);
@@ -132,7 +128,7 @@ fn alice() -> Who {
     Who::Client(Arc::new(Client { user, token: None }))
 }
 
-/// Authentication is on, and alice may read and write the key `a`.
+/// Enables auth and gives user `alice` read and write access to `key`.
 fn let_alice_have(world: &mut World, leader: u64, key: &str) {
     let user = |name: &str| {
         Request::UserAdd(pb::AuthUserAddRequest {
@@ -161,8 +157,7 @@ fn let_alice_have(world: &mut World, leader: u64, key: &str) {
     }
 }
 
-/// What the leader alone knows a member asks it in its own name, and lets the client in by what itself knows of the lease's
-/// keys: one that was attached meanwhile must not be told to whom it does not concern. (Seed 57 of clusters with users.)
+/// A follower authorizes LeaseTimeToLive against the lease keys that it knows, then queries the leader as root. A key attached in the meantime must not leak to an unauthorized client. Found by auth simulation seed 57.
 #[test]
 fn keys_of_a_lease_that_only_the_leader_knows_of_are_not_told_to_who_may_not_read_them() {
     let mut world = World::new(&[1, 2, 3]);
@@ -183,18 +178,18 @@ fn keys_of_a_lease_that_only_the_leader_knows_of_are_not_told_to_who_may_not_rea
         let response = world.answer(leader, question.clone()).unwrap();
         let now = world.node(follower).member.applied().clone();
         let for_alice = access::check_forwarded(&alice(), &question, &response, before, &now);
-        assert_eq!(access::check_forwarded(&Who::Member, &question, &response, before, &now), Ok(()), "root may");
+        assert_eq!(access::check_forwarded(&Who::Member, &question, &response, before, &now), Ok(()), "root may read all keys");
         let Response::LeaseTimeToLive(r) = response else { panic!("{response:?}") };
         (r.keys.len(), for_alice)
     };
     assert_eq!(told(&mut world), (1, Ok(())));
-    // The follower does not hear of the second key.
+    // Partition the follower, so that it does not learn of the second key.
     world.cut.insert(follower);
     assert!(world.answer(leader, attach("b")).is_ok());
     assert_eq!(told(&mut world), (2, Err(api::Error::PermissionDenied)));
 }
 
-/// A lease runs out while its revocation and the next grant of its id wait for disks. (Seeds 2325, 9831, 19084.)
+/// A lease expires while entries that revoke and regrant its ID are still uncommitted. Found by simulation seeds 2325, 9831 and 19084.
 #[test]
 fn the_expiry_of_a_lease_does_not_end_the_next_one_of_its_id() {
     let mut world = World::new(&[1, 2, 3]);
@@ -211,6 +206,6 @@ fn the_expiry_of_a_lease_does_not_end_the_next_one_of_its_id() {
     world.pass(500);
     assert_eq!(granted.map(|ticket| world.answers[&ticket].is_ok()), [true, false]);
     let applied = world.node(leader).member.applied();
-    assert!(applied.lease(7).is_some(), "it has a minute");
-    assert!(applied.lease(8).is_none(), "a grant alone puts no expiry off");
+    assert!(applied.lease(7).is_some(), "the regranted lease has a 60 s TTL and must still exist");
+    assert!(applied.lease(8).is_none(), "a duplicate grant without a revoke must not delay the expiry");
 }

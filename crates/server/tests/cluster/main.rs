@@ -1,4 +1,4 @@
-//! Several members over simulated disks, their messages carried by hand: what a cluster of the actors alone does.
+//! Cluster tests of the member core without the runtime, using simulated disks and explicit message delivery.
 
 mod databases;
 mod disks;
@@ -32,7 +32,7 @@ fn founders_elect_a_leader_and_hold_the_same() {
             members.iter().map(|m| (m.id, m.name.as_str())).collect::<Vec<_>>(),
             [(1, "m1"), (2, "m2"), (3, "m3")]
         );
-        assert!(members.iter().all(|m| m.client_ur_ls.len() == 1), "all have published themselves: {members:?}");
+        assert!(members.iter().all(|m| m.client_ur_ls.len() == 1), "all members should have published their client URLs: {members:?}");
     }
 }
 
@@ -44,7 +44,7 @@ fn reads_at_followers_see_what_was_acknowledged_before() {
     let revision = world.put(leader, "k");
     let ticket = world.ask(follower, range("k", false));
     assert!(world.reads.remove(&ticket).is_some_and(|seen| seen >= revision), "{:?}", world.answers);
-    // A follower that is cut off answers only who asks for no more than it has.
+    // A partitioned follower serves only serializable reads.
     world.cut.insert(follower);
     let newer = world.put(leader, "k");
     let ticket = world.ask(follower, range("k", true));
@@ -53,12 +53,12 @@ fn reads_at_followers_see_what_was_acknowledged_before() {
     assert!(!world.reads.contains_key(&ticket));
     world.pass(400);
     world.cut.clear();
-    // The round was lost; it is asked again.
+    // The ReadIndex request was lost; wait for its retry.
     world.pass(700);
     assert!(world.reads.remove(&ticket).is_some_and(|seen| seen >= newer), "{:?}", world.answers.get(&ticket));
 }
 
-/// Each round's answer comes when others have been asked since: over a slow line reads took longer, and none was ever answered.
+/// On a slow link, each ReadIndex response arrives after the request has been retried. The late response must still count, or no read would ever complete.
 #[test]
 fn reads_are_answered_though_answers_take_longer_than_the_next_question() {
     let mut world = World::new(&[1, 2, 3]);
@@ -68,7 +68,7 @@ fn reads_are_answered_though_answers_take_longer_than_the_next_question() {
     world.read_answers_ms = 1500;
     let first = world.ask(follower, range("k", false));
     world.pass(1000);
-    // This one waits for an answer to a question of its own.
+    // The second read must wait for a ReadIndex request that was sent after it arrived.
     let newer = world.put(leader, "k");
     let second = world.ask(follower, range("k", false));
     world.pass(600);
@@ -104,7 +104,7 @@ fn a_leader_does_not_wait_for_its_own_disk_nor_answer_without_a_quorum() {
     let leader = world.leader();
     world.cut = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     let ticket = world.ask(leader, put("k"));
-    assert!(!world.answers.contains_key(&ticket), "one of three is no quorum");
+    assert!(!world.answers.contains_key(&ticket), "the write must not complete without a quorum");
     world.cut.clear();
     world.pass(300);
     assert!(world.answers[&ticket].is_ok());
@@ -124,7 +124,7 @@ fn requests_wait_for_a_leader_unless_they_are_canceled() {
     world.node(leader).member.drop_canceled(|ticket| canceled.contains(ticket));
     world.pass(TICK_MS);
     assert!(canceled.iter().all(|ticket| world.answers[ticket].is_err()));
-    assert!(!world.answers.contains_key(&early), "it may still be committed");
+    assert!(!world.answers.contains_key(&early), "the earlier write should stay pending because it may still commit");
     world.cut.clear();
     world.leader();
     world.pass(8000);
@@ -132,7 +132,7 @@ fn requests_wait_for_a_leader_unless_they_are_canceled() {
     let delete = Request::DeleteRange(pb::DeleteRangeRequest { key: "canceled".into(), ..Default::default() });
     assert!(matches!(world.answer(leader, delete), Ok(Response::DeleteRange(r)) if r.deleted == 0));
     assert!(world.node(leader).member.applied().members().iter().all(|m| m.peer_ur_ls != url(9)));
-    // It was committed, or another log won and its time was over.
+    // The earlier write either committed, or was overwritten by a new leader and timed out.
     assert!(
         matches!(world.answers[&early], Ok(_) | Err(api::Error::TimeoutDueToConnectionLost)),
         "{:?}",
@@ -156,7 +156,7 @@ fn members_are_added_promoted_and_removed() {
         other => panic!("{other:?}"),
     };
     assert!(learner.is_learner && learner.name.is_empty());
-    // Ids are made of URLs and seconds.
+    // Advance the clock, because member IDs are derived from the peer URLs and the time in seconds.
     world.pass(1000);
     assert_eq!(world.answer(leader, add(true, 5)).unwrap_err(), api::Error::TooManyLearners);
     assert_eq!(world.answer(leader, add(false, 4)).unwrap_err(), api::Error::PeerURLExist);
@@ -177,7 +177,7 @@ fn members_are_added_promoted_and_removed() {
     assert!(matches!(world.answer(leader, remove.clone()), Ok(Response::MemberRemove(r)) if r.members.len() == 3));
     world.pass(500);
     assert_eq!(world.answer(leader, remove).unwrap_err(), api::Error::MemberNotFound);
-    assert!(world.node(follower).removed, "it learns that it was removed");
+    assert!(world.node(follower).removed, "the follower should learn of its removal");
     world.put(leader, "after");
     assert!(world.carried.contains(&(MessageType::MsgApp as i32)));
 }
@@ -187,7 +187,7 @@ fn what_could_cost_the_quorum_is_refused() {
     let mut world = World::new(&[1, 2, 3]);
     let leader = world.leader();
     world.pass(6000);
-    // Nobody told it of any connection.
+    // No peer connections have been reported, so the leader considers the cluster unhealthy.
     let add = Request::MemberAdd(pb::MemberAddRequest { peer_ur_ls: url(4), is_learner: false });
     assert_eq!(world.answer(leader, add).unwrap_err(), api::Error::Unhealthy);
     let own = Request::MemberRemove(pb::MemberRemoveRequest { id: leader });
@@ -220,7 +220,7 @@ fn what_is_proposed_while_leadership_moves_reaches_the_next_leader() {
     };
     let now = world.now_ms;
     let to_next = Request::MoveLeader(pb::MoveLeaderRequest { target_id: next });
-    // All of it before anybody hears of the move; two of the proposals go to who leads no longer.
+    // Submit everything before any message is delivered, so that two proposals are sent to the outgoing leader.
     world.node(leader).member.call(now, 101, to_next);
     for (ticket, id) in [(102, leader), (103, next), (104, third)] {
         world.node(id).member.call(now, ticket, put(&format!("through{id}")));
@@ -236,7 +236,7 @@ fn what_is_proposed_while_leadership_does_not_move_is_the_old_leaders() {
     let mut world = World::new(&[1, 2, 3]);
     let leader = world.leader();
     let [next, third] = if leader == 1 { [2, 3] } else { [1, if leader == 2 { 3 } else { 2 }] };
-    // Whom it goes to can't be reached, until the attempt is given up.
+    // Keep the transfer target unreachable until the transfer times out.
     world.cut.insert(next);
     let waiting = world.ask(leader, Request::MoveLeader(pb::MoveLeaderRequest { target_id: next }));
     let puts = [world.ask(leader, put("own")), world.ask(third, put("third's"))];
@@ -264,7 +264,7 @@ fn the_end_of_a_downgrade_is_looked_for_as_often_as_the_settings_say() {
         world.pass(20_000);
         world.versions_asked
     };
-    // For the cluster's version it is asked every four seconds.
+    // The cluster version monitor alone fetches versions every four seconds.
     let for_the_cluster = asked_in_20_seconds(0);
     assert_eq!(for_the_cluster, 5);
     assert_eq!(asked_in_20_seconds(5000) - for_the_cluster, 4);
@@ -304,8 +304,7 @@ fn files_are_not_downgraded_while_the_log_behind_the_snapshot_needs_a_newer_vers
     }
 }
 
-/// Whether a downgrade could begin is asked of the leader, as in Go: who is behind does not know of one that has begun.
-/// (Seed 7 of clusters with downgrades.)
+/// As in Go etcd, downgrade validation needs a linearizable read, because a lagging member may not know of a downgrade in progress. Found by downgrade simulation seed 7.
 #[test]
 fn a_member_that_is_behind_does_not_say_that_a_downgrade_could_begin() {
     let mut world = World::new(&[1, 2, 3]);
@@ -322,7 +321,7 @@ fn a_member_that_is_behind_does_not_say_that_a_downgrade_could_begin() {
     world.cut.insert(follower);
     assert!(world.answer(leader, downgrade(pb::downgrade_request::DowngradeAction::Enable)).is_ok());
     let ticket = world.ask(follower, validate());
-    assert!(!world.answers.contains_key(&ticket), "it is told of {:?}", world.answers[&ticket]);
+    assert!(!world.answers.contains_key(&ticket), "unexpected response from a partitioned follower: {:?}", world.answers[&ticket]);
     world.cut.clear();
     world.pass(1000);
     assert_eq!(world.answers.remove(&ticket), Some(Err(api::Error::DowngradeInProcess)));
@@ -330,19 +329,19 @@ fn a_member_that_is_behind_does_not_say_that_a_downgrade_could_begin() {
     assert_eq!(world.answer(follower, again), Err(api::Error::DowngradeInProcess));
 }
 
-/// What is typed first when a machine died comes while the others elect.
+/// An operator may remove a failed leader while the remaining members are still electing a new one.
 #[test]
 fn a_leader_that_died_is_removed_while_the_others_elect() {
     let mut world = World::new(&[1, 2, 3]);
     let leader = world.leader();
     world.connect_all();
     world.pass(6000);
-    // One of the others has an entry that is not committed.
+    // Give one follower an uncommitted entry.
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != leader).collect();
     (world.stuck, world.cut) = (BTreeSet::from([others[0]]), BTreeSet::from([others[1]]));
     world.ask(leader, put("tail"));
     (world.stuck, world.cut) = (BTreeSet::new(), BTreeSet::from([leader]));
-    // Their time runs, and they have not talked yet.
+    // Tick the followers until the election starts, without delivering messages.
     for _ in 0..4 * ELECTION_TICKS {
         world.now_ms += TICK_MS;
         let now_ms = world.now_ms;
@@ -373,7 +372,7 @@ fn a_leader_that_died_is_removed_while_the_others_elect() {
     }
 }
 
-/// Followers answer heartbeats while their disks stand still, so that the leader stays, and clients that hear nothing ask again.
+/// Followers with stalled disks still acknowledge heartbeats, so the leader stays while clients retry. Its uncommitted entries must remain bounded.
 #[test]
 fn what_waits_for_a_majority_s_disks_has_a_limit_whoever_brings_it() {
     let mut world = World::new(&[]);
@@ -388,16 +387,16 @@ fn what_waits_for_a_majority_s_disks_has_a_limit_whoever_brings_it() {
     for n in 0..50 {
         world.ask(others[n % 2], big());
     }
-    assert!((5..=7).contains(&(last(&mut world) - before)), "{} were taken", last(&mut world) - before);
+    assert!((5..=7).contains(&(last(&mut world) - before)), "{} proposals were accepted", last(&mut world) - before);
     world.stuck.clear();
-    // The page stores take it from memory.
+    // Flush the backends to release the memory.
     world.pass(6000);
     world.run_jobs();
     world.put(leader, "later");
     assert_eq!(world.hashes().len(), 1);
 }
 
-/// Seed 6034: the alarm can't be raised while leadership is handed over. That is no reason to say that nothing was done.
+/// The NOSPACE alarm cannot be proposed during a leadership transfer. The client must still get `NoSpace`, not an error that implies its request was dropped. Found by simulation seed 6034.
 #[test]
 fn who_finds_no_space_is_told_so_while_leadership_is_handed_over() {
     let mut world = World::new(&[]);
@@ -431,7 +430,7 @@ fn only_a_sole_member_that_has_applied_its_log_needs_no_read_index() {
     let now_ms = one.now_ms;
     one.node(1).member.call(now_ms, 0, put("b"));
     one.node(1).member.turn().unwrap();
-    assert!(!one.node(1).member.is_alone_and_current(), "an entry waits for the disk");
+    assert!(!one.node(1).member.is_alone_and_current(), "an entry is still waiting for the WAL sync");
     one.settle();
     assert!(one.node(1).member.is_alone_and_current());
 }

@@ -1,4 +1,4 @@
-//! Revoked access ends, whether a member learns of it from the log or from the leader's database snapshot.
+//! Tests that revoking access takes effect, whether a member learns of it from the raft log or from a database snapshot.
 
 use crate::world::*;
 use api::Error;
@@ -134,8 +134,7 @@ fn a_jwt_loses_administrative_access_with_its_password_but_not_with_unrelated_ch
     assert_eq!(call(&mut world, "root", add_role("two")), Err(Error::AuthOldRevision));
 }
 
-/// Opens a stream as `who` that watches the keys `a` (ID 0) and `b` (ID 1), applies `changes`, and returns the canceled
-/// watchers or the error that ended the stream.
+/// Opens a stream as `principal` that watches the keys `a` (ID 0) and `b` (ID 1), applies `changes`, and returns the canceled watchers or the error that ended the stream.
 fn watch_through(who: impl Fn(u64) -> Who, before: &[Request], changes: &[Request]) -> Result<Vec<i64>, Error> {
     let mut world = World::new(&[1]);
     let leader = world.leader();

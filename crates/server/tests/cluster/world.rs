@@ -1,4 +1,4 @@
-//! Members over simulated disks, their messages carried by hand.
+//! A test cluster of members with simulated disks and explicit message delivery.
 
 use api::pb::etcdserverpb as pb;
 use api::raft::{Message, MessageType};
@@ -13,7 +13,7 @@ pub type Outcome = Result<Response, api::Error>;
 pub const TICK_MS: u64 = 100;
 pub const ELECTION_TICKS: u64 = 10;
 
-/// So little that a log looks after each sync whether it is full.
+/// Simulated disk capacity. It is small enough that the WAL writer checks the free space after every sync.
 pub const DISK_BYTES: u64 = 1 << 30;
 
 pub struct Node {
@@ -21,39 +21,41 @@ pub struct Node {
     pub member: Member<Ticket>,
     pub log: LogWriter,
     pub jobs: VecDeque<CheckpointJob>,
-    /// What its log was told while its disk stood still.
+    /// WAL tasks that were queued while the member's disk was stalled.
     pub held: Vec<LogTask>,
     pub removed: bool,
 }
 
-/// A cluster, and what its clients were told.
+/// A test cluster and the responses that its clients received.
 pub struct World {
     pub nodes: BTreeMap<u64, Node>,
-    /// Who can't be reached, and reaches nobody.
+    /// Members that are partitioned from all others.
     pub cut: BTreeSet<u64>,
-    /// Whose disk stands still.
+    /// Members whose WAL writes are stalled.
     pub stuck: BTreeSet<u64>,
     pub now_ms: u64,
-    /// How long answers of read-index rounds take, and those on their way, with the time when they arrive.
+    /// Delay applied to ReadIndex responses.
     pub read_answers_ms: u64,
+    /// Delayed messages with their delivery times.
     pub late: Vec<(u64, Message)>,
-    /// Entries that logs in memory keep for followers.
+    /// Number of raft entries that members keep in memory for slow followers.
     pub catchup_entries: u64,
     pub next_ticket: Ticket,
     pub answers: BTreeMap<Ticket, Outcome>,
     pub reads: BTreeMap<Ticket, i64>,
-    /// Whose requests are the leader's to answer.
+    /// Requests that a member wanted forwarded to the leader.
     pub forwarded: BTreeSet<Ticket>,
-    /// Kinds of messages that were carried.
+    /// The message types that have been sent between connected members.
     pub carried: BTreeSet<i32>,
-    /// Database snapshots on their way, and how many there were.
+    /// Database snapshots that have been sent but not yet delivered.
     pub images: Vec<(Message, std::sync::Arc<store::Applied>)>,
+    /// Number of database snapshots delivered.
     pub snapshots: usize,
-    /// Of those who are made next.
+    /// Tuning for members that are added from now on.
     pub choices: Choices,
     pub unwritten_bytes: usize,
     pub quota_bytes: i64,
-    /// How often somebody wanted to know the others' versions.
+    /// Number of times a member requested its peers' versions.
     pub versions_asked: usize,
     /// Members that have dropped all simple tokens.
     pub tokens_dropped: BTreeSet<u64>,
@@ -174,7 +176,7 @@ impl World {
         self.nodes.get_mut(&id).unwrap()
     }
 
-    /// Everybody works until nobody has anything to say.
+    /// Steps all members and delivers their messages until none remain.
     pub fn settle(&mut self) {
         let mut messages = VecDeque::new();
         for _ in 0..1000 {
@@ -189,14 +191,14 @@ impl World {
                 self.carry(message);
             }
         }
-        panic!("they never stop talking");
+        panic!("the cluster did not stabilize");
     }
 
     pub fn work(&mut self, id: u64) -> Vec<Message> {
         let stuck = self.stuck.contains(&id);
         let Node { member, log, jobs, held, removed, .. } = self.nodes.get_mut(&id).unwrap();
         let mut messages = Vec::new();
-        // A leader's messages leave before its own log is synced.
+        // Collect messages before the WAL sync, because a leader sends them in parallel with it.
         loop {
             member.turn().unwrap();
             messages.extend(member.take_messages());
@@ -241,7 +243,7 @@ impl World {
     }
 
     pub fn bring(&mut self, message: Message) {
-        // As a peer would read it.
+        // Round-trip the message through the wire encoding.
         let message = Message::decode(message.encode().into()).unwrap();
         if let Some(node) = self.nodes.get_mut(&message.to) {
             node.member.receive(message);
@@ -268,7 +270,7 @@ impl World {
                 return leader;
             }
         }
-        panic!("nobody leads");
+        panic!("no leader was elected");
     }
 
     pub fn ask(&mut self, id: u64, request: Request) -> Ticket {
@@ -285,10 +287,10 @@ impl World {
 
     pub fn answer(&mut self, id: u64, request: Request) -> Outcome {
         let ticket = self.ask(id, request);
-        self.answers.remove(&ticket).unwrap_or_else(|| panic!("{ticket} is not answered"))
+        self.answers.remove(&ticket).unwrap_or_else(|| panic!("no response to request {ticket}"))
     }
 
-    /// Checkpoints run and come back, and images reach whom they are for.
+    /// Completes all queued flush jobs and delivers the in-flight database snapshots.
     pub fn run_jobs(&mut self) {
         let now_ms = self.now_ms;
         for node in self.nodes.values_mut() {
@@ -314,7 +316,7 @@ impl World {
         }
     }
 
-    /// A crash: what was not synced is gone.
+    /// Crashes and restarts a member. Unsynced data is lost.
     pub fn restart(&mut self, id: u64) {
         let now_ms = self.now_ms;
         let Node { disk, .. } = self.nodes.remove(&id).unwrap();
@@ -345,7 +347,7 @@ pub fn range(key: &str, serializable: bool) -> Request {
     Request::Range(pb::RangeRequest { key: key.to_owned().into(), serializable, ..Default::default() })
 }
 
-/// The transport's part: the image under the name that the member looks for.
+/// Saves a database snapshot on the recipient's disk, as the transport does.
 pub fn receive(disk: &SimDisk, message: &Message, applied: &store::Applied) {
     let index = message.snapshot.as_ref().unwrap().metadata.index;
     let image = applied.image();

@@ -1,4 +1,4 @@
-//! Runs seeds, or sweeps one of them; see [`USAGE`].
+//! Command-line interface of the simulator. See [`USAGE`] for the modes and flags.
 
 use sim::cluster::Story;
 use sim::lanes;
@@ -10,38 +10,37 @@ const USAGE: &str = "\
 usage: sim --seeds FROM..TO [--steps N] [--seconds S] [--at-least N] [--verbose] [--keep-going]
        sim --cluster --seeds FROM..TO [--seconds S] [--at-least N] [--verbose] [--keep-going] [--shorten S]
                      [--users]
-       sim --story 'SEED LIFE BEND…' [--verbose]
+       sim --story 'PLAN_SEED RUN_SEED OVERRIDE...' [--verbose]
        sim --scenarios [--seeds FROM..TO] [--only NAME] [--verbose]
-       sim --mutants [--seeds FROM..TO] [--only NAME] [--shorten S]      (needs the cargo feature mutants)
+       sim --mutants [--seeds FROM..TO] [--only NAME] [--shorten S]      (requires the cargo feature mutants)
        sim --sweep SEED|FROM..TO [--steps N] [--stride N] [--seconds S] [--at-least N]
        sim --crash-at OPERATION:lose|random|keep --seeds SEED..SEED+1 [--steps N] [--verbose]
 
-  --seeds FROM..TO   lives with random faults, each run twice: equal seeds must give equal traces
-  --cluster          whole clusters instead of one member; one seed in 20 is run twice
-  --users            of these seeds, those whose clusters have users and roles
-  --mutants          each known mistake on its own, in clusters, until a seed notices it; fails when none does
-  --scenarios        clusters in which known bugs of etcd would show: each passes, and what it is about happens
-  --shorten S        look for so many seconds for the shortest story that fails as a seed did (60; 0 for mutants), and
-                     print it with its last events
-  --story STORY      such a story again
-  --only NAME        this mutant or scenario alone
-  --sweep SEED       one short life without random faults, then the same life crashed at each of its disk
-                     operations, in each mode of losing what was not synced
-  --crash-at OP:MODE one life of a sweep, for replaying it
-  --steps N          steps of a life (400; 60 in a sweep)
-  --stride N         in a sweep: only each N-th disk operation
-  --seconds S        stop after so long
-  --at-least N       fail when fewer seeds than N passed or were swept
-  --jobs N           runs at once, each on a thread of its own (as many as there are processors; 1 with --verbose). What is
-                     printed does not depend on it
-  --verbose          every event of the first run
-  --keep-going       do not stop at the first seed that fails";
+  --seeds FROM..TO   run these seeds with random faults, each twice to check that the traces are identical
+  --cluster          simulate clusters instead of a single member; one seed in 20 is run twice
+  --users            run only the seeds whose clusters have users and roles
+  --mutants          enable each deliberate bug in turn; fail if no cluster seed detects it
+  --scenarios        run clusters set up to trigger known etcd bugs; fail if a check fails or a trigger never occurs
+  --shorten S        spend up to S seconds shrinking a failure, then print the reproducer and its last events
+                     (default 60; 0 with --mutants)
+  --story REPRO      replay a reproducer printed by --shorten
+  --only NAME        run only this mutant or scenario
+  --sweep SEED       perform a short run without random faults, then repeat it with a crash at each disk
+                     operation, in each mode of losing unsynced data
+  --crash-at OP:MODE replay one run of a sweep
+  --steps N          number of steps per run (default 400; 60 in a sweep)
+  --stride N         in a sweep, crash only at every Nth disk operation
+  --seconds S        start no more seeds after S seconds
+  --at-least N       fail if fewer than N seeds passed or were swept
+  --jobs N           number of threads; does not affect the output (default: number of CPUs; 1 with --verbose)
+  --verbose          print every event of each seed's first run
+  --keep-going       continue after a seed fails";
 
-/// How long a shorter story is looked for.
+/// Default time limit for shrinking a failing run to a smaller reproducer.
 const SHORTEN: Duration = Duration::from_secs(60);
-/// Events of it that are shown.
+/// Number of final trace lines to print for a reproducer.
 const LAST: usize = 60;
-/// Of so many cluster seeds one is run twice.
+/// Every Nth cluster seed is run twice to check determinism.
 const TWICE: u64 = 20;
 
 struct Args {
@@ -65,7 +64,7 @@ struct Args {
 }
 
 impl Args {
-    /// Whether this mutant or scenario is to run.
+    /// Returns whether the mutant or scenario `name` passes the `--only` filter.
     fn chooses(&self, name: &str) -> bool {
         self.only.as_deref().is_none_or(|only| only == name)
     }
@@ -91,8 +90,9 @@ fn main() -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The seeds that there is time for, each run by one of the lanes; `take` has their results in their order, and says which
-/// of them failed. Stops there, unless it is to go on; answers how many failed.
+/// Runs seeds in parallel until the time limit and returns the number of failures.
+///
+/// `on_result` receives the results in seed order and returns whether the seed passed. Stops at the first failure unless `--keep-going` is set.
 fn each_seed<T: Send>(args: &Args, run: impl Fn(u64) -> T + Sync, mut take: impl FnMut(u64, T) -> bool) -> u64 {
     let (started, mut failed) = (Instant::now(), 0);
     let seeds = args.seeds.clone().filter(|seed| !args.users || sim::cluster::has_users(*seed));
@@ -138,26 +138,26 @@ fn mutants(_: &Args) -> u64 {
     1
 }
 
-/// The first seed that notices a mutant, and what. Scenarios do not count: they are made for mistakes that are known.
+/// Returns the first seed that detects the mutant `name`, and the error it reports. Scenarios are not used, because they are tailored to known bugs.
 #[cfg(feature = "mutants")]
 fn notice(args: &Args, name: &'static str) -> Option<(String, String)> {
-    // Mutants are switched on for a thread.
-    let on = || failpoint::mutant::switch_to(Some(name)).expect("it is in the list");
+    // The active mutant is thread-local, so each worker must enable it.
+    let on = || failpoint::mutant::switch_to(Some(name)).expect("the name comes from MUTANTS");
     let (seed, why) = lanes::find_map(args.jobs, args.seeds.clone(), |seed| {
         on();
         sim::cluster::run(seed, args.verbose).err()
     })?;
     on();
     let short = shorten(Story::of(seed), args.shorten.unwrap_or_default());
-    failpoint::mutant::switch_to(None).expect("none is always there");
-    let lines = short.map(|s| format!(", {} events, {} in the shortest story", s.lines.0, s.lines.1));
+    failpoint::mutant::switch_to(None).expect("disabling mutants cannot fail");
+    let lines = short.map(|s| format!(", {} events, {} after shrinking", s.lines.0, s.lines.1));
     Some((format!("seed {seed}{}", lines.unwrap_or_default()), why))
 }
 
-/// How many seeds each mutant lives.
+/// Prints the first seed that detects each mutant, and returns the number of undetected mutants.
 #[cfg(feature = "mutants")]
 fn mutants(args: &Args) -> u64 {
-    // They panic as they should; the seeds' errors say so.
+    // Mutants are expected to cause panics. Silence them, because each is reported as the seed's error.
     std::panic::set_hook(Box::new(|_| ()));
     let chosen: Vec<_> = failpoint::mutant::MUTANTS.iter().filter(|(name, _)| args.chooses(name)).collect();
     let mut missed = u64::from(chosen.is_empty());
@@ -166,14 +166,14 @@ fn mutants(args: &Args) -> u64 {
             Some((by, why)) => println!("| `{name}` | {what} | {by} | {:.120} |", why.replace('|', "/")),
             None => {
                 missed += 1;
-                println!("| `{name}` | {what} | not noticed in {} | |", args.seeds.end - args.seeds.start);
+                println!("| `{name}` | {what} | not detected in {} seeds | |", args.seeds.end - args.seeds.start);
             }
         }
     }
     missed
 }
 
-/// Each scenario must pass, and what it is about must happen.
+/// Runs the selected scenarios and returns the number of failures. A scenario also fails if its trigger condition never occurs.
 fn scenarios(args: &Args) -> u64 {
     let chosen: Vec<_> = sim::cluster::SCENARIOS.iter().filter(|scenario| args.chooses(scenario.name)).collect();
     let mut failed = u64::from(chosen.is_empty());
@@ -199,7 +199,7 @@ fn scenarios(args: &Args) -> u64 {
         println!("| `{}` | {} | {happened} |", scenario.name, scenario.bug);
         if happened == 0 {
             failed += 1;
-            eprintln!("{}: what it is about did not happen", scenario.name);
+            eprintln!("{}: the scenario's trigger condition never occurred", scenario.name);
         }
     }
     failed
@@ -208,7 +208,7 @@ fn scenarios(args: &Args) -> u64 {
 fn clusters(args: &Args) -> u64 {
     let run = |seed| {
         let first = sim::cluster::run(seed, args.verbose);
-        // That equal seeds do equal things is a property, too.
+        // Check determinism: a second run of the same seed must give the same result.
         match (seed % TWICE == 0).then(|| sim::cluster::run(seed, false)) {
             Some(second) if second != first => Err(format!("runs differ: {first:?} and {second:?}")),
             _ => first,
@@ -230,37 +230,37 @@ fn clusters(args: &Args) -> u64 {
     failed + too_few(totals.seeds, args)
 }
 
-/// What failed, of which commit, and how to see it again.
+/// Prints a failure, the command that replays it, and the git commit.
 fn tell_failure(what: &str, why: &str, again: &str) {
     eprintln!("{what} failed: {why}");
     eprintln!("replay: cargo run -p sim --bin sim -- {again} --verbose");
     eprintln!("commit: {}", commit());
 }
 
-/// What this was built from, as far as git knows here.
+/// Returns the git commit of the working directory, noting any uncommitted changes.
 fn commit() -> String {
     let git = |words: &[&str]| {
         let output = std::process::Command::new("git").args(words).output().ok().filter(|o| o.status.success())?;
         Some(String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let changed = git(&["status", "--porcelain"]).is_some_and(|status| !status.is_empty());
-    let known = git(&["rev-parse", "HEAD"]).unwrap_or_else(|| "not known here".into());
-    known + if changed { ", changed" } else { "" }
+    let known = git(&["rev-parse", "HEAD"]).unwrap_or_else(|| "unknown".into());
+    known + if changed { ", with uncommitted changes" } else { "" }
 }
 
-/// Looks for the shortest story and prints it.
+/// Shrinks a failing run for up to `timeout` and prints the smallest reproducer found.
 fn shorten(story: Story, patience: Duration) -> Option<sim::cluster::Shortened> {
     if patience.is_zero() {
         return None;
     }
-    // Its members panic again and again.
+    // Silence panics, which would otherwise be printed for every failing attempt.
     let hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(|_| ()));
     let started = Instant::now();
     let short = sim::cluster::shorten(story, LAST, || started.elapsed() >= patience);
     std::panic::set_hook(hook);
     let short = short?;
-    eprintln!("the end of the shortest story that fails like this:");
+    eprintln!("last events of the smallest reproducer:");
     short.last.iter().for_each(|line| eprintln!("{line}"));
     let seconds = |us: u64| us as f64 / 1e6;
     eprintln!(
@@ -283,7 +283,7 @@ fn tell(story: &Story, verbose: bool) -> u64 {
             0
         }
         Err(why) => {
-            eprintln!("the story ends: {why}");
+            eprintln!("the reproducer failed: {why}");
             1
         }
     }
@@ -308,15 +308,15 @@ fn sweep(args: &Args) -> u64 {
             result.is_ok()
         },
     );
-    println!("{done} seeds swept: {operations} disk operations, {lives} lives crashed there");
+    println!("{done} seeds swept: {operations} disk operations, {lives} runs with an injected crash");
     failed + too_few(done, args)
 }
 
-/// A check that hardly ran has not passed: 1 when fewer seeds ran than were asked for.
+/// Returns 1 (a failure) if fewer seeds ran than `--at-least` requires, and 0 otherwise.
 fn too_few(done: u64, args: &Args) -> u64 {
     let few = done < args.at_least;
     if few {
-        eprintln!("sim: only {done} seeds ran, at least {} were asked for", args.at_least);
+        eprintln!("sim: only {done} seeds ran, but --at-least requires {}", args.at_least);
     }
     u64::from(few)
 }
@@ -378,7 +378,7 @@ fn parse(mut args: impl Iterator<Item = String>) -> Result<Args, String> {
             other => return Err(format!("unknown flag {other}")),
         }
     }
-    // Events of several lives at once are no story.
+    // Use one thread with `--verbose`, because interleaved traces are unreadable.
     parsed.jobs = if parsed.verbose { 1 } else { parsed.jobs };
     Ok(parsed)
 }

@@ -1,8 +1,6 @@
-//! Clients: what they ask, and what they may be told.
+//! Simulated clients: sends random requests and checks the responses.
 //!
-//! Every write that is answered must be an entry that was proposed after it was asked, and its answer the model's at that
-//! entry. Every linearizable read must see all that was acknowledged to anybody before it was asked. That is linearizability,
-//! checked as it happens instead of searched for afterwards.
+//! Every acknowledged write must match a log entry proposed after the request, and its response must equal the model's result for that entry. Every linearizable read must see all writes acknowledged before it was sent. Together these rules check linearizability online, without searching the history afterward.
 
 use super::checks::permissions::Window;
 use super::checks::writes::{is_ambiguous, is_refusal};
@@ -14,7 +12,7 @@ use crate::verdict::Outcome;
 use api::pb::etcdserverpb as pb;
 use server::{Request, Who, access};
 
-/// What a client waits for.
+/// The kind of a client request, with the data needed to check its response.
 #[derive(Clone, Debug)]
 pub enum What {
     Write(Op),
@@ -29,40 +27,41 @@ pub enum What {
         id: i64,
     },
     Defragment,
-    /// A database snapshot, of what the member had then at least.
+    /// A request for a database snapshot, which must include all entries up to index `from`.
     Snapshot {
         from: u64,
     },
     MoveLeader,
     Member,
-    /// Whether a downgrade could begin.
+    /// A request to validate a downgrade.
     Downgrade,
-    /// What the member says of itself.
+    /// A request for the member's status.
     Status,
     Leases,
 }
 
+/// A client request that awaits its response.
 #[derive(Clone, Debug)]
 pub struct Asked {
     pub what: What,
     pub node: u64,
     pub who: Who,
     pub request: Request,
-    /// Of users and roles, at the member that asked another on its client's behalf.
+    /// The member's auth revision when it forwarded the request to the leader.
     pub auth_revision: u64,
-    /// How often the leader was asked on the client's behalf.
+    /// Number of attempts to forward the request to the leader.
     pub attempt: u64,
     pub asked_us: u64,
-    /// What the member had published.
+    /// The receiving member's published applied index when the request was sent.
     pub from: u64,
-    /// The last entry that anybody had applied.
+    /// Highest index applied by any member when the request was sent.
     pub agreed: u64,
-    /// The last entry that anybody had been told of.
+    /// Highest index observed by any client when the request was sent.
     pub told: u64,
 }
 
 impl World {
-    /// Somebody asks something of some member.
+    /// Sends a random client request to a random running member.
     pub(super) fn ask(&mut self) -> Result<(), String> {
         let Some(node) = self.some_running() else { return Ok(()) };
         let (defragments, images) = (self.plan.defragments, self.plan.images);
@@ -108,7 +107,7 @@ impl World {
         if self.plan.auth { self.draw(node, |draw| draw.who()) } else { ops::root() }
     }
 
-    /// Often until users may do different things, then now and then.
+    /// Decides whether to send an auth request: often until auth is enabled, and occasionally afterward.
     fn asks_auth(&mut self) -> bool {
         let often = !self.history.newest().auth.enabled;
         self.rng.one_in(if often { 4 } else { 25 })
@@ -125,7 +124,7 @@ impl World {
         self.call_as(node, who, what, Request::Downgrade(request))
     }
 
-    /// Raises the alarm that data are corrupt, or ends it.
+    /// Activates the CORRUPT alarm, or deactivates it if it is active.
     fn ask_corrupt(&mut self, node: u64) -> Result<(), String> {
         use pb::alarm_request::AlarmAction;
         let alarm = pb::AlarmType::Corrupt as i32;
@@ -145,7 +144,7 @@ impl World {
         if let Op::Grant { id, .. } = &mut op
             && self.rng.one_in(4)
         {
-            // The member draws one.
+            // ID 0 makes the member choose the lease ID.
             *id = 0;
         }
         let now_us = self.queue.now_us();
@@ -179,7 +178,7 @@ impl World {
         self.call_as(node, who, what, Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id }))
     }
 
-    /// Who is there, what there is, how the member is.
+    /// Sends a Status, LeaseLeases, HashKV, Hash or MemberList request.
     fn ask_around(&mut self, node: u64) -> Result<(), String> {
         let back = self.rng.below(20) as i64;
         let revision = if self.rng.one_in(2) { (self.history.newest().revision - back).max(0) } else { 0 };
@@ -206,7 +205,7 @@ impl World {
         self.call_as(node, who, What::MoveLeader, Request::MoveLeader(pb::MoveLeaderRequest { target_id }))
     }
 
-    /// Root asks.
+    /// Sends a request to `node` as the root user.
     pub(super) fn call(&mut self, node: u64, what: What, request: Request) -> Result<(), String> {
         self.call_as(node, ops::root(), what, request)
     }
@@ -217,7 +216,7 @@ impl World {
         if let What::Write(op) = &what {
             self.history.asked(op);
         }
-        self.say(|| format!("{node:x}: ask {id}: {request:?}, as {who:?}"));
+        self.say(|| format!("{node:x}: request {id}: {request:?}, as {who:?}"));
         let asked = Asked {
             what,
             node,
@@ -232,7 +231,7 @@ impl World {
         };
         self.calls.insert(id, asked);
         self.report.asked += 1;
-        // As the driver's door.
+        // As in the production request handler, an idle single member serves range requests without going through the core.
         let rests = self.nodes[&node].process.as_ref().is_some_and(|p| !p.busy && p.member.is_alone_and_current());
         if let Request::Range(range) = &request
             && rests
@@ -245,14 +244,14 @@ impl World {
         Ok(())
     }
 
-    /// A member answers a client.
+    /// Checks a member's response to client request `id`.
     pub(super) fn answered(&mut self, node: u64, id: u64, mut result: Outcome) -> Result<(), String> {
-        let Some(asked) = self.calls.remove(&id) else { return Err(format!("an answer to nobody: {id}")) };
+        let Some(asked) = self.calls.remove(&id) else { return Err(format!("response to unknown request {id}")) };
         if let Ok(response) = &mut result {
             plain(response);
         }
         self.trace.mix_shown(&(id, &result));
-        self.say(|| format!("{node:x}: answer {id}: {result:?}"));
+        self.say(|| format!("{node:x}: response {id}: {result:?}"));
         let outcome = match (self.refused_at_door(node, &asked, &result), &asked.what) {
             (Ok(true), _) => Ok(()),
             (Ok(false), What::Write(op)) => self.check_write(node, &asked, op, &result),
@@ -264,12 +263,12 @@ impl World {
         {
             self.clocks.revocation_answered(id);
         }
-        outcome.map_err(|e| format!("{id} {asked:?} answered {result:?}: {e}"))
+        outcome.map_err(|e| format!("{id} {asked:?} returned {result:?}: {e}"))
     }
 
-    /// Whether somebody may not ask this. Who may, is let in.
+    /// Returns whether the request was correctly rejected before being proposed. Fails if it should have been rejected but was admitted.
     fn refused_at_door(&mut self, node: u64, asked: &Asked, result: &Outcome) -> Result<bool, String> {
-        // As in Go, whether there is space, and whether a transaction writes a key twice, comes before who asks.
+        // As in Go etcd, the space and duplicate-key checks run before the permission check.
         let full = (self.plan.quota > 0 || self.may_lack_room()) && *result == Err(api::Error::NoSpace);
         let twice = *result == Err(api::Error::DuplicateKey);
         if full || twice || result.as_ref().is_err_and(|e| is_refusal(e) || is_ambiguous(e)) {
@@ -285,7 +284,7 @@ impl World {
         }
     }
 
-    /// What another member answered may be told, as the driver decides it.
+    /// Rechecks the client's permissions before relaying the leader's response to a forwarded request, as the production driver does.
     pub(super) fn still(&self, node: u64, id: u64, result: Outcome) -> Result<Outcome, String> {
         let (asked, visible) = (&self.calls[&id], self.visible(node)?);
         Ok(result.and_then(|response| {
@@ -294,7 +293,7 @@ impl World {
         }))
     }
 
-    /// Who is let in may ask that: a database snapshot and a hash are for root.
+    /// Checks that the caller of an admitted request was allowed to make it. For example, database snapshots and hashes require root.
     pub(super) fn check_let_in(&self, node: u64, asked: &Asked) -> Result<(), String> {
         let states = asked.from..=self.visible(node)?.index();
         Window { history: &self.history, states }.at_door(&asked.who, &asked.request, None).map(drop)

@@ -1,4 +1,4 @@
-//! What breaks: processes, machines, links, disks.
+//! Fault injection for processes, machines, network links and disks.
 
 use super::checks::{durability, index};
 use super::node::{Input, Node};
@@ -10,24 +10,24 @@ use server::Fatal;
 use server::member::JobKind;
 use std::path::Path;
 
-/// A machine that crashes while it comes up does so at most this often in a row.
+/// Controls crashes during startup: with disk faults enabled, only one start in N has no crash armed.
 const BOOT_CRASHES_MAX: u64 = 3;
-/// Disk operations that a checkpointer has done at most when its process ends: most jobs have fewer.
+/// Upper bound on the disk operations that a pending backend job performs before a crash. Most jobs need fewer to finish.
 const JOB_OPERATIONS: u64 = 20;
-/// A member's page store.
+/// Path of a member's backend database file.
 pub const DATABASE: &str = "/data/member/snap/db";
-/// What a member says that ends for a disk that fails, or for what came of that before.
+/// Substrings of the fatal errors that an injected disk fault can cause, directly or later.
 const FAILURES: [&str; 4] = ["injected", "no storage space", "an earlier write or sync", "an earlier commit failed"];
-/// A clock jumps by less than this, ms.
+/// Exclusive upper bound on a clock jump, in milliseconds.
 const JUMP_MS: u64 = 20_000;
 
-/// Files that have checksums, and that of which some pages have.
+/// Returns whether the file has checksums: WAL segments, `.snap` files, and the database (meta pages only).
 fn is_checked(path: &Path) -> bool {
     let ends = |ext: &str| path.extension().is_some_and(|e| e == ext);
     ends("wal") || ends("snap") || path.ends_with("db")
 }
 
-/// Whether a byte of the page store is in one of its meta pages, which have checksums; others have none.
+/// Returns whether offset `at` of the database file is in the used part of a meta page. Other pages have no checksum.
 fn in_meta(at: usize, page_size: u32) -> bool {
     const HEADER_AND_META: usize = 16 + 64;
     let page = page_size as usize;
@@ -39,7 +39,7 @@ fn term(node: &Node) -> u64 {
 }
 
 impl World {
-    /// Something breaks, and the next fault is planned.
+    /// Injects a random fault and schedules the next one.
     pub(super) fn fault(&mut self) -> Result<(), String> {
         if self.peace || self.plan.faults.is_empty() {
             return Ok(());
@@ -76,23 +76,22 @@ impl World {
         Ok(())
     }
 
-    /// Of what a random loss leaves, nothing is known: it does not count.
+    /// Counts a cluster-wide power loss if every member loses unsynced entries. `Crash::Random` is not counted, because its losses are unknown.
     fn note_blackout(&mut self, crash: Crash) {
         let loses = |node: &Node| node.process.is_some() && node.shadow.synced() < node.shadow.last();
         self.report.costly_blackouts += u64::from(crash == Crash::Lose && self.nodes.values().all(loses));
     }
 
-    /// Whether the cluster can do without this member for good. A change of membership counts for who has applied it, as in
-    /// etcd's raft: whoever comes back without it wants the votes of those who were members before. So the others must keep
-    /// the newest change whatever happens to them (seeds 11617 and 15015 lost a second member before that).
+    /// Returns whether the cluster can survive the permanent loss of member `id`.
+    ///
+    /// As in etcd's raft, a membership change takes effect when it is applied, so a member that restarts without it needs votes from the old configuration. All other members must therefore have flushed the latest change (found by seeds 11617 and 15015).
     fn is_dispensable(&self, id: u64) -> bool {
         let members = &self.members.1;
         let keeps = |id: u64| self.nodes.get(&id).is_some_and(|node| node.checkpointed >= self.history.changed_at());
         members.iter().filter(|m| !m.is_learner).count() >= 3 && members.iter().all(|m| m.id == id || keeps(m.id))
     }
 
-    /// Some bytes of one file change, under the running process or while it is down: of files that have checksums, and of
-    /// pages that have. One member rots until it is replaced.
+    /// Corrupts a few checksummed bytes in one file, whether or not the member is running. All corruption goes to the same member until it is replaced.
     fn rot(&mut self, id: u64) {
         let rotten = self.nodes.values().find(|node| node.rotten).map(|node| node.id);
         let id = rotten.unwrap_or(id);
@@ -120,10 +119,10 @@ impl World {
         }
         let kind = if database { 2 } else { usize::from(path.extension().is_some_and(|ext| ext == "snap")) };
         self.report.rotted[kind] += 1;
-        self.say(|| format!("{id:x}: bytes {spots:?} of {} are others", path.display()));
+        self.say(|| format!("{id:x}: corrupted bytes {spots:?} of {}", path.display()));
     }
 
-    /// Who leads, or believes so.
+    /// Returns the member with the highest term among those that consider themselves leader.
     fn some_leader(&self) -> Option<u64> {
         let leads = |node: &&Node| node.leader() == node.id;
         self.nodes.values().filter(leads).max_by_key(|node| term(node)).map(|node| node.id)
@@ -145,7 +144,7 @@ impl World {
         }
     }
 
-    /// Leases seem to have run longer than they did: what follows from that no protocol can know.
+    /// Moves the member's clock forward. No protocol can keep leases from expiring early then, so the lease checker is notified.
     fn jump(&mut self, id: u64) {
         let (now_us, by_ms) = (self.queue.now_us(), 1 + self.rng.below(JUMP_MS));
         if let Some(node) = self.nodes.get_mut(&id) {
@@ -181,8 +180,9 @@ impl World {
         }
     }
 
-    /// Whoever has a log to write may need more than there is, and then ends. Who looks whether there is room for a checkpoint
-    /// begins none, so that some disks fill up just after that.
+    /// Makes the member's disk nearly full. The member may stop if the WAL runs out of space.
+    ///
+    /// Members check for free space before a flush, so half of these faults are delayed until just after that check.
     fn full_disk(&mut self, id: u64) {
         let (lasts, left) = (self.lasts(), self.rng.below(64 << 10));
         let later = self.rng.one_in(2);
@@ -193,9 +193,9 @@ impl World {
         }
     }
 
-    /// The disk has so many bytes left, for so long.
+    /// Limits the free space on the member's disk to `left` bytes for `duration_us`.
     pub(super) fn fill(&mut self, id: u64, left: u64, lasts_us: u64) {
-        let node = self.nodes.get_mut(&id).expect("it runs");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
         node.armed = true;
         node.disk.inject(disk::Fault::Full(left));
         self.queue.after(lasts_us, Event::Room(id));
@@ -203,7 +203,7 @@ impl World {
 
     fn cut(&mut self, fault: Fault, id: u64, ids: &[u64]) {
         let (now_us, lasts) = (self.queue.now_us(), self.lasts());
-        // Of one direction: who hears nobody, or whom nobody hears.
+        // A one-way partition blocks either all inbound or all outbound messages of the member.
         let deaf = self.rng.one_in(2);
         let side: Vec<bool> =
             ids.iter().map(|other| *other == id || fault == Fault::Split && self.rng.one_in(2)).collect();
@@ -228,13 +228,13 @@ impl World {
         self.hear(other, Input::Unreachable(id));
     }
 
-    /// The member's storage failed: it must have a reason.
+    /// Handles a fatal storage error by crashing the member. Fails if no injected fault explains the error.
     pub(super) fn died(&mut self, id: u64, e: &Fatal) -> Result<(), String> {
         let node = &self.nodes[&id];
         let text = e.to_string();
         let has_reason = node.armed && FAILURES.iter().any(|failure| text.contains(failure));
         if !has_reason && !node.rotten && !node.disk.crashed() {
-            return Err(format!("{id:x} stopped without a fault: {e}"));
+            return Err(format!("{id:x} stopped although no fault was injected: {e}"));
         }
         self.report.rot_refused += u64::from(node.rotten && !node.armed && !node.disk.crashed());
         self.say(|| format!("{id:x}: stopped: {e}"));
@@ -244,16 +244,16 @@ impl World {
         Ok(())
     }
 
-    /// The process ends; the machine comes back later.
+    /// Crashes the member's process and schedules its restart.
     pub(super) fn crash(&mut self, id: u64, crash: Crash) {
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_some()) else { return };
-        let mut process = node.process.take().expect("it runs");
-        // A job runs within one event: what it had done by now, it does now.
+        let mut process = node.process.take().expect("the member is running");
+        // A backend job normally runs within a single event. Run part of it now to simulate a crash in the middle.
         if let Some(job) = process.job.take().filter(|_| !node.disk.crashed()) {
             node.disk.crash_after(self.rng.below(JOB_OPERATIONS));
             let failure = job.run(&|_| ()).err();
             let is_cut = failure.is_some() && node.disk.crashed();
-            assert!(failure.is_none() || is_cut || node.armed || node.rotten, "{id:x}, without a fault: {failure:?}");
+            assert!(failure.is_none() || is_cut || node.armed || node.rotten, "{id:x}: job failed without a fault: {failure:?}");
             self.report.cut_jobs += u64::from(is_cut);
             self.report.cut_defragmenting += u64::from(is_cut && process.job_kind == Some(JobKind::Defragment));
         }
@@ -273,7 +273,7 @@ impl World {
         self.report.crashes += 1;
     }
 
-    /// The machine is switched on.
+    /// Boots the machine, checks what survived on its disk, and starts the member.
     pub(super) fn restart(&mut self, id: u64, crash: Crash) -> Result<(), String> {
         let now_us = self.queue.now_us();
         let Some(node) = self.nodes.get_mut(&id).filter(|node| node.process.is_none()) else { return Ok(()) };
@@ -281,20 +281,20 @@ impl World {
         node.disk.inject(disk::Fault::Heal);
         self.report.stranded_logs += u64::from(durability::check_log(&node.disk).is_err());
         let mut stored = 0;
-        // Where the newest meta page rotted, the one before it counts.
+        // Skip corrupted members: if the latest meta page is damaged, the backend falls back to the previous commit.
         if !node.rotten {
             let recorded = files::serve_go(&node.disk.shared()).map_err(|e| format!("{id:x}: {e}"))?;
             if recorded < node.recorded {
-                return Err(format!("{id:x}: snapshot {} was recorded, its log knows {recorded}", node.recorded));
+                return Err(format!("{id:x}: the WAL lost raft snapshot {}; its latest is {recorded}", node.recorded));
             }
             let before = node.checkpointed.max(node.stood_on);
             stored = match files::stored_index(&node.disk.shared()) {
                 Ok(index) => index,
-                // A crash came while it was made.
+                // The member crashed while the database file was being created.
                 Err(_) if before == 0 => 0,
                 Err(e) => return Err(format!("{id:x}: {e}")),
             };
-            index::check_order(before, stored).map_err(|e| format!("{id:x}, in its page store: {e}"))?;
+            index::check_order(before, stored).map_err(|e| format!("{id:x}, in its backend: {e}"))?;
             self.report.cut_doubtful += u64::from(node.doubtful && crash != Crash::Keep);
             node.doubtful = crash == Crash::Keep && stored > before;
         }
@@ -308,42 +308,42 @@ impl World {
             Ok(effects) => {
                 node.stood_on = stored;
                 self.led_since_us = self.queue.now_us();
-                self.say(|| format!("{id:x}: comes up"));
+                self.say(|| format!("{id:x}: started"));
                 self.report.rot_survived += u64::from(self.nodes[&id].rotten);
                 let life = self.nodes[&id].life;
                 self.came_up(id)?;
                 if self.lives(id, life) { self.over(id, effects) } else { Ok(()) }
             }
             Err(e) if node.disk.crashed() => {
-                self.say(|| format!("{id:x}: crashes while coming up: {e}"));
+                self.say(|| format!("{id:x}: crashed during startup: {e}"));
                 self.report.crashes += 1;
                 let (crash, downtime) = (self.draw_crash(), self.lasts());
                 self.queue.after(downtime, Event::Restart(id, crash));
                 Ok(())
             }
             Err(e) if node.rotten => {
-                self.say(|| format!("{id:x}: refuses what it finds: {e}"));
+                self.say(|| format!("{id:x}: refused to start on corrupted data: {e}"));
                 self.report.rot_refused += 1;
                 self.queue.after(1_000_000, Event::Replace(id));
                 Ok(())
             }
-            Err(e) => Err(format!("{id:x} does not come back: {e}")),
+            Err(e) => Err(format!("{id:x} failed to restart: {e}")),
         }
     }
 
-    /// What was durable is there, and what was applied is what everybody applied.
+    /// Checks that a restarted member kept its durable entries and that its state matches the history, then reopens its watch streams.
     fn came_up(&mut self, id: u64) -> Result<(), String> {
-        let node = self.nodes.get_mut(&id).expect("it came up");
+        let node = self.nodes.get_mut(&id).expect("the member just started");
         let found = node.found();
         node.shadow.survives_in(&found).map_err(|e| format!("{id:x}: {e}"))?;
-        durability::check_log(&node.disk).map_err(|e| format!("{id:x} comes up, and {e}"))?;
+        durability::check_log(&node.disk).map_err(|e| format!("{id:x} after restart: {e}"))?;
         node.shadow = found;
         self.learn(id, 1)?;
         let (applied, checkpointed) = (self.visible(id)?, self.nodes[&id].checkpointed);
         self.report.returned += u64::from(checkpointed > 0);
-        // Where the newest meta page rotted, the one before it counts.
+        // Skip corrupted members: if the latest meta page is damaged, the backend falls back to the previous commit.
         if !self.nodes[&id].rotten {
-            index::check_order(checkpointed, applied.index()).map_err(|e| format!("{id:x} comes back: {e}"))?;
+            index::check_order(checkpointed, applied.index()).map_err(|e| format!("{id:x} after restart: {e}"))?;
         }
         if let Err(e) = super::checks::state::check(&applied, &mut self.history) {
             return self.unreadable(id, e);

@@ -1,7 +1,6 @@
-//! What the cluster agreed on: one log, and the state behind each of its entries, by the model.
+//! The cluster's committed log, with the model state after each entry.
 //!
-//! The first member that applies an entry says what it is; every other member must apply the same one. Answers, reads,
-//! states and events are then held against the model at that index: nothing is left to be guessed.
+//! The first member to apply an index defines its entry, and every other member must apply the same entry. Responses, reads, states and watch events are compared with the model at the exact index, so no search is needed.
 
 use super::Report;
 use crate::model::{Claim, Model};
@@ -17,58 +16,57 @@ use server::{Request, Response};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// Changes of membership that a leader may not have applied when it counts who has an entry. By raft's rules it is one: the
-/// next is proposed when the last is applied, and who has not applied one that he knows to be committed does not campaign.
-/// Changes of addresses count, too.
+/// Maximum number of membership changes that a leader may not have applied when it commits an entry.
+///
+/// Raft's rules allow one: a change is proposed only after the previous one is applied, and a member with a committed but unapplied change does not campaign. Peer URL updates also count as changes.
 const UNAPPLIED_CHANGES_MAX: usize = 2;
 
 /// An entry that a member applied.
 #[derive(Debug)]
 pub struct Committed {
     pub entry: Entry,
-    /// Who asked for it; 0 for entries of raft's own and changes of membership.
+    /// The request ID, or 0 for raft's internal entries and membership changes.
     pub id: u64,
     pub op: Option<Op>,
-    /// As whom it is asked for.
+    /// The user and auth revision in the request header.
     pub claim: Claim,
-    /// What the model says of it.
+    /// The result of applying the request to the model.
     pub outcome: Option<Outcome>,
-    /// … if it is a change of membership.
+    /// The model's result if the entry is a membership change.
     pub changed: Option<Result<(), api::Error>>,
-    /// A client was told of it.
+    /// The client response that was matched to this entry, if any.
     pub answer: Option<Answered>,
 }
 
-/// What a client was told of a write, and what entries that may be about.
+/// The response to a write, with the data needed to find its log entry.
 #[derive(Debug)]
 pub struct Answered {
     pub range: std::ops::RangeInclusive<u64>,
-    /// Ids of its requests begin with a part of its own.
+    /// The member that received the write. Its request IDs start with the low 16 bits of its member ID.
     pub member: u64,
     pub op: Op,
     pub outcome: Outcome,
-    /// As whom it may have been asked for.
+    /// The user and auth revision pairs that the entry may carry.
     pub claims: Vec<Claim>,
 }
 
-/// The log, from index 1 on.
+/// The committed log, starting at index 1.
 #[derive(Debug)]
 pub struct History {
     log: Vec<Committed>,
-    /// At each index, beginning with 0.
+    /// The model state at each log index, starting at 0.
     models: Vec<Rc<Model>>,
-    /// Requests by id: none is applied twice.
+    /// IDs of applied requests, used to detect a request that is applied twice.
     ids: BTreeSet<u64>,
-    /// How many requests with such a mark may still be applied: those that clients sent, but for those that were applied and those
-    /// whose clients were told that they were not proposed.
+    /// Number of requests with each tag that may still be applied: those sent, minus those applied or reported as not proposed.
     open: BTreeMap<Mark, u64>,
-    /// Revisions at which a client ever asked to compact.
+    /// Revisions for which a client has requested a compaction.
     compactions: BTreeSet<i64>,
-    /// What else members agree on, by index, as the first of them had it.
+    /// Fingerprint of the unmodeled state at each index, as reported by the first member to reach it.
     prints: BTreeMap<u64, String>,
-    /// The newest change of membership.
+    /// Index of the latest membership change.
     changed_at: u64,
-    /// Leases whose remaining time was written down.
+    /// Number of lease checkpoints that recorded a remaining TTL.
     lease_checkpoints: u64,
 }
 
@@ -92,16 +90,16 @@ impl History {
         self.log.len() as u64
     }
 
-    /// Where the newest change of membership is.
+    /// Returns the index of the latest membership change.
     pub fn changed_at(&self) -> u64 {
         self.changed_at
     }
 
     pub fn newest(&self) -> &Rc<Model> {
-        self.models.last().expect("the first is there from the beginning")
+        self.models.last().expect("the initial state always exists")
     }
 
-    /// The state behind the entry.
+    /// Returns the model state after the entry at `index`.
     pub fn model(&self, index: u64) -> Option<&Rc<Model>> {
         self.models.get(usize::try_from(index).ok()?)
     }
@@ -110,19 +108,19 @@ impl History {
         self.log.get(usize::try_from(index.checked_sub(1)?).ok()?)
     }
 
-    /// A member applied the entry: the first that does so adds it.
+    /// Records that a member applied `entry`, and returns true if it is the first member to do so.
     ///
     /// # Errors
-    /// Another member applied something else, or the request was applied before.
+    /// Fails if another member applied a different entry at this index, or the request was already applied.
     pub fn applied(&mut self, entry: &Entry) -> Result<bool, String> {
         if let Some(known) = self.at(entry.index) {
             return match known.entry == *entry {
                 true => Ok(false),
-                false => Err(format!("state machine safety: {entry:?} where {:?} was applied", known.entry)),
+                false => Err(format!("state machine safety violated: applied {entry:?} instead of {:?}", known.entry)),
             };
         }
         if entry.index != self.last_index() + 1 {
-            return Err(format!("{entry:?} was applied, nobody applied what is before it: {}", self.last_index()));
+            return Err(format!("{entry:?} was applied out of order; the last applied index is {}", self.last_index()));
         }
         let Decoded { id, claim, op, cluster_version, lease_checkpoints } = decode(entry)?;
         self.lease_checkpoints += lease_checkpoints;
@@ -152,7 +150,7 @@ impl History {
         Ok(true)
     }
 
-    /// What the log says of a run.
+    /// Adds the statistics derived from the log to `report`.
     pub fn sum_up(&self, report: &mut Report) {
         report.lease_checkpoints = self.lease_checkpoints;
         for ((committed, before), model) in self.log.iter().zip(&self.models).zip(&self.models[1..]) {
@@ -190,7 +188,7 @@ impl History {
         }
     }
 
-    /// A client asks for it.
+    /// Records that a client sent `op`.
     pub fn asked(&mut self, op: &Op) {
         if let Op::Compact(r) = op {
             self.compactions.insert(r.revision);
@@ -198,19 +196,19 @@ impl History {
         marks(op).into_iter().for_each(|mark| *self.open.entry(mark).or_default() += 1);
     }
 
-    /// A client was told that this was not proposed.
+    /// Records that `op` was reported to its client as not proposed.
     ///
     /// # Errors
-    /// It was applied.
+    /// Fails if the operation was applied anyway.
     pub fn refuse(&mut self, op: &Op) -> Result<(), String> {
         self.close(op)
     }
 
-    /// One request less with these marks is to come. Who drew a lease's id itself, never asked for it.
+    /// Decrements the outstanding count of each tag of `op`. Unknown tags, such as server-chosen lease IDs, are ignored.
     fn close(&mut self, op: &Op) -> Result<(), String> {
         for mark in marks(op) {
             match self.open.get_mut(&mark) {
-                Some(0) => return Err(format!("applied, and its client was told that it was not proposed: {op:?}")),
+                Some(0) => return Err(format!("request was applied but reported as not proposed: {op:?}")),
                 Some(left) => *left -= 1,
                 None => {}
             }
@@ -218,7 +216,7 @@ impl History {
         Ok(())
     }
 
-    /// The voters by whom the entry may have been committed, the newest first; the log begins with the `founders`.
+    /// Returns the voter sets that may have committed the entry at `index`, newest first. The first `initial_members` log entries bootstrap the cluster.
     pub fn electorates(&self, index: u64, founders: u64) -> Vec<Vec<u64>> {
         let is_change = |at: &u64| self.at(*at).is_some_and(|committed| committed.changed.is_some());
         let changes = (founders + 1..=index).rev().filter(is_change).take(UNAPPLIED_CHANGES_MAX);
@@ -226,27 +224,26 @@ impl History {
         states.filter_map(|at| self.model(at)).map(|model| model.members.voters()).collect()
     }
 
-    /// What members agree on besides the model's state.
+    /// Checks that members agree on the `fingerprint` of their unmodeled state at `index`.
     ///
     /// # Errors
-    /// They don't.
+    /// Fails if a different fingerprint was reported earlier.
     pub fn agree(&mut self, index: u64, print: String) -> Result<(), String> {
         let known = self.prints.entry(index).or_insert_with(|| print.clone());
         match *known == print {
             true => Ok(()),
-            false => Err(format!("behind entry {index} one member has {known}, another {print}")),
+            false => Err(format!("members disagree after entry {index}: {known} versus {print}")),
         }
     }
 
-    /// Whether a change of membership at or behind `from` came out so, and left these members.
+    /// Returns whether a membership change at or after index `from` had this outcome and, if it succeeded, resulted in `members`.
     pub fn changed_to(&self, from: u64, outcome: &Result<(), api::Error>, members: &[pb::Member]) -> bool {
         let changes = (from..=self.last_index())
             .filter(|index| self.at(*index).is_some_and(|committed| committed.changed.as_ref() == Some(outcome)));
         changes.filter_map(|index| self.model(index)).any(|model| outcome.is_err() || model.members.are(members))
     }
 
-    /// The entry that a member's answer tells of, and no answer before. Where two have asked for the same, the first answer may
-    /// have been taken for the other's: then they change places.
+    /// Matches a write response to a log entry that has no response yet, and returns its index. With two identical requests, the earlier response may have been matched to the wrong entry; it is then reassigned.
     pub fn claim(&mut self, answer: Answered) -> Option<u64> {
         if let Some(free) = self.free_for(&answer) {
             return self.settle(free, answer);
@@ -283,25 +280,25 @@ impl History {
     }
 }
 
-/// Whether it found a value as expected.
+/// Returns whether the transaction compared a value for equality and succeeded.
 fn has_swapped(r: &pb::TxnRequest, outcome: Option<&Outcome>) -> bool {
     let is_value = |c: &pb::Compare| matches!(c.target_union, Some(TargetUnion::Value(_)));
     let expects = r.compare.iter().any(|c| is_value(c) && c.result() == CompareResult::Equal);
     expects && matches!(outcome, Some(Ok(Response::Txn(r))) if r.succeeded)
 }
 
-/// Whether the newest revision changes a key twice.
+/// Returns whether the latest revision changes the same key twice.
 fn rewrites(model: &Model) -> bool {
     let happened = model.happenings(model.revision);
     happened.iter().map(|h| &h.kv.key).collect::<BTreeSet<_>>().len() < happened.len()
 }
 
-/// What requests are known by.
+/// A part of a request by which the request is recognized in the log.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Mark {
-    /// No two requests put the same one.
+    /// The value of a put, which is unique to one request.
     Value(Bytes),
-    /// Several may ask for the same one.
+    /// The ID in a lease grant, which several requests may share.
     Lease(i64),
 }
 
@@ -318,7 +315,7 @@ fn value(r: &pb::PutRequest) -> Option<Mark> {
     (!r.value.is_empty()).then(|| Mark::Value(r.value.clone()))
 }
 
-/// Of all puts in a transaction, done or not.
+/// Returns the values of all puts in a transaction, in both branches.
 fn values(r: &pb::TxnRequest) -> BTreeSet<Mark> {
     let of = |op: &pb::RequestOp| match &op.request {
         Some(TxnOp::RequestPut(r)) => value(r).into_iter().collect(),
@@ -328,18 +325,18 @@ fn values(r: &pb::TxnRequest) -> BTreeSet<Mark> {
     r.success.iter().chain(&r.failure).flat_map(of).collect()
 }
 
-/// Whether the entry is what a client asked for: a lease without an id gets one from the member.
+/// Returns whether the logged `op` is the `requested` one. A grant with ID 0 matches any lease ID, because the member chooses it.
 fn is_asked(op: &Op, asked: &Op) -> bool {
     let same_ttl = matches!((op, asked), (Op::Grant { ttl, .. }, Op::Grant { id: 0, ttl: asked }) if ttl == asked);
     same_ttl || op == asked
 }
 
-/// What an entry asks for.
+/// The request decoded from a log entry.
 #[derive(Default)]
 struct Decoded {
     id: u64,
     claim: Claim,
-    /// What the model makes of it.
+    /// The operation to apply to the model, if the request is modeled.
     op: Option<Op>,
     cluster_version: Option<String>,
     lease_checkpoints: u64,

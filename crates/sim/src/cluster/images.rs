@@ -1,4 +1,4 @@
-//! Database snapshots on their way to users, while the member goes on, defragments or installs another database.
+//! Streams database snapshots to clients while the member keeps applying entries, defragments, or installs another database.
 
 use super::clients::What;
 use super::node::store_options;
@@ -7,35 +7,35 @@ use crate::image;
 use server::Fatal;
 use std::path::PathBuf;
 
-/// One of them.
+/// A database snapshot that is being streamed to a client.
 pub struct Sending {
     call: u64,
     image: bolt::Image,
     bytes: Vec<u8>,
-    /// The least that it must hold: what the member had applied when it was asked.
+    /// Minimum index that the snapshot must include: the member's applied index when it was requested.
     from: u64,
 }
 
 impl World {
-    /// The member says that its page store holds what was asked for.
+    /// Starts streaming a database snapshot, once the member reports that its backend contains the requested state.
     pub(super) fn begin_image(&mut self, id: u64, call: u64) -> Result<(), String> {
-        let Some(asked) = self.calls.remove(&call) else { return Err(format!("a snapshot that nobody asked: {call}")) };
+        let Some(asked) = self.calls.remove(&call) else { return Err(format!("database snapshot for unknown request {call}")) };
         self.check_let_in(id, &asked)?;
-        let What::Snapshot { from } = asked.what else { return Err(format!("{asked:?} was answered with a snapshot")) };
-        let node = self.nodes.get_mut(&id).expect("it lives");
+        let What::Snapshot { from } = asked.what else { return Err(format!("unexpected database snapshot in response to {asked:?}")) };
+        let node = self.nodes.get_mut(&id).expect("the member is running");
         let life = node.life;
-        let process = node.process.as_mut().expect("it lives");
+        let process = node.process.as_mut().expect("the member is running");
         let image = process.visible.image();
         process.images.push(Sending { call, image, bytes: Vec::new(), from });
         self.queue.after(1000, Event::Piece(id, life));
         Ok(())
     }
 
-    /// A piece of one snapshot; now and then its rest moves to a copy, as it does where somebody takes too long.
+    /// Sends one chunk of a database snapshot. Occasionally moves the remainder to a temporary copy, as the server does for slow clients.
     pub(super) fn send_piece(&mut self, id: u64) -> Result<(), String> {
         let moves = self.rng.one_in(4);
         let pause = self.rng.below(2_000_000);
-        let node = self.nodes.get_mut(&id).expect("it lives");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
         let (life, disk) = (node.life, node.disk.shared());
         let Some(mut sending) = node.process.as_mut().and_then(|process| process.images.pop()) else { return Ok(()) };
         let (len, at) = (sending.image.len(), sending.bytes.len() as u64);
@@ -44,7 +44,7 @@ impl World {
             match sending.image.move_to(&*disk, &path, at, &|_| ()) {
                 Ok(()) => self.report.moved_images += 1,
                 Err(e) if node.disk.crashed() => return self.died(id, &Fatal::new(e.to_string())),
-                // No room: it stays where it is.
+                // There is no space for the copy, so keep reading from the database file.
                 Err(_) => {}
             }
         }
@@ -56,7 +56,7 @@ impl World {
         match sending.bytes.len() as u64 == len {
             true => self.sent_image(id, &sending),
             false => {
-                let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("it lives");
+                let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("the member is running");
                 process.images.push(sending);
                 self.queue.after(pause, Event::Piece(id, life));
                 Ok(())
@@ -70,9 +70,9 @@ impl World {
         self.say(|| format!("{id:x}: snapshot {} of entry {index} is complete", sending.call));
         self.report.user_images += 1;
         if index < sending.from {
-            return Err(format!("snapshot {} is of entry {index}, {} had been applied", sending.call, sending.from));
+            return Err(format!("database snapshot {} is at index {index}, expected at least {}", sending.call, sending.from));
         }
-        let model = self.history.model(index).ok_or("a snapshot is ahead of all members")?;
+        let model = self.history.model(index).ok_or("database snapshot index is beyond the recorded history")?;
         image::check(&applied, model).map_err(|e| format!("snapshot {} of entry {index}: {e}", sending.call))
     }
 }

@@ -1,21 +1,20 @@
-//! A whole cluster in a world that breaks: shipping members on simulated machines, disks, clocks and a simulated network.
+//! Cluster simulation: production members on simulated machines, disks, clocks and network, with fault injection.
 //!
-//! One queue of events, one thread, one seed. A turn's effects become visible when it is over, a sync's when it is done; a
-//! crash in between discards them. First comes chaos, then peace: then the cluster must converge, serve, and have lost
-//! nothing.
+//! A run uses one event queue, one thread and one seed. The effects of a member's step, or of a sync, become visible only when it completes, so a crash before then discards them. A fault phase is followed by a fault-free liveness phase, in which the cluster must converge, serve requests, and have lost no data.
 //!
-//! | room | holds |
+//! | Module | Contents |
 //! |---|---|
-//! | `plan` | what a seed's world is like |
-//! | `world`, `node`, `net`, `queue` | the event loop, machines, links, time |
-//! | `clients`, `operator`, `faults` | what is asked, reconfigured, broken |
-//! | `history`, `shadow` | what was agreed on, and the model behind each entry; what each log durably holds |
-//! | `checks` | what must be true at every moment |
-//! | `readers` | reads, which work on the state that they took while the member goes on |
-//! | `images` | database snapshots on their way to users |
-//! | `scenarios` | worlds in which a known bug of etcd's would show |
-//! | `settle` | what must be true in the end |
-//! | `story` | the shortest story that fails as a seed did |
+//! | `plan` | the configuration generated from a seed |
+//! | `world`, `node`, `net`, `queue` | the event loop, machines, links and time |
+//! | `clients`, `operator`, `faults` | client requests, membership changes and fault injection |
+//! | `history` | the committed log and the model state after each entry |
+//! | `shadow_wal` | the expected contents of each member's WAL |
+//! | `checks` | safety invariants |
+//! | `readers` | reads that run concurrently with the member |
+//! | `db_snapshots` | database snapshots streamed to clients |
+//! | `scenarios` | configurations that trigger known etcd bugs |
+//! | `liveness` | the liveness phase and final checks |
+//! | `repro` | shrinking a failing seed to a small reproducer |
 
 mod checks;
 mod clients;
@@ -48,10 +47,10 @@ use std::panic::AssertUnwindSafe;
 use std::rc::Rc;
 use world::World;
 
-/// What a run did: equal for equal seeds.
+/// Statistics of one cluster run. The same seed always produces the same report.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// FNV-1a over what happened: when, each message, each answer, each state.
+    /// FNV-1a hash of the run's event times, messages, responses and states.
     pub trace: u64,
     pub members: u64,
     pub simulated_us: u64,
@@ -60,128 +59,138 @@ pub struct Report {
     pub asked: u64,
     pub acknowledged: u64,
     pub ambiguous: u64,
-    /// Surely not proposed.
+    /// Number of writes that were rejected before being proposed.
     pub refused: u64,
     pub reads: u64,
-    /// Answers that were held against the reader's: of the short way for small reads, and of RangeStream.
+    /// Number of responses from the small-read fast path and from RangeStream that were compared with the normal read path.
     pub other_ways: u64,
     pub member_lists: u64,
-    /// Those whose member had gone on when they were answered.
+    /// Number of reads that completed after their member had published a newer state.
     pub old_reads: u64,
     pub renewed: u64,
     pub expired: u64,
     pub lease_checkpoints: u64,
-    /// Starts on a log of which a failed sync had left something in the kernel's cache alone.
+    /// Number of restarts at which a failed sync had left WAL data only in the page cache.
     pub stranded_logs: u64,
-    /// Revocations that one member asked of another.
+    /// Number of lease revocations forwarded from one member to another.
     pub revocations_forwarded: u64,
-    /// What checks looked at: answers that had to be durable at a majority; HashKV of members in the end; leases that had to
-    /// end in peace; states with their members and ConfState; consistent indexes of members that came back.
+    /// Number of acknowledged writes checked to be durable on a majority.
     pub quorums: u64,
+    /// Number of HashKV results checked against the model.
     pub hashes: u64,
+    /// Number of peers in corruption checks that use an altered hash.
     pub compared: u64,
-    /// The same with a member whose database really holds something else.
+    /// Number of corruption checks run against a member whose database file was really modified.
     pub spoiled: u64,
+    /// Number of leases that expired during the liveness phase.
     pub leases_judged: u64,
+    /// Number of published states checked, including membership and `ConfState`.
     pub states: u64,
+    /// Number of restarts after which the consistent index was checked.
     pub returned: u64,
-    /// Of raft: votes, acknowledgements, leaders that followed others, and reads that a majority had to confirm.
+    /// Number of raft votes checked for the rule of one vote per term.
     pub votes: u64,
+    /// Number of append acknowledgments checked for durability.
     pub acknowledgements: u64,
+    /// Number of new leaders checked to have all committed entries.
     pub successions: u64,
+    /// Number of reads checked to have been confirmed by a majority.
     pub confirmed_reads: u64,
-    /// Reads that had to see all that was told before them, and those of them that did not go through the core.
+    /// Number of linearizable reads checked for staleness.
     pub linearizable_reads: u64,
+    /// Number of linearizable reads that an idle single member served without going through the core.
     pub reads_at_rest: u64,
     /// Leaders that removed themselves from a cluster of two voters.
     pub leaders_removed_from_pairs: u64,
-    /// Responses that told watchers of progress, and events that took the last place of an outbox.
+    /// Number of watch progress notifications received.
     pub bookmarks: u64,
+    /// Number of times events filled the last slot of a watch outbox.
     pub full_outboxes: u64,
-    /// Messages that came to a member they were not for.
+    /// Number of messages delivered to the wrong member.
     pub astray: u64,
     pub entries: u64,
     pub crashes: u64,
-    /// Of a disk that failed.
+    /// Number of times a member stopped because its disk failed.
     pub died: u64,
     pub checkpoints: u64,
     pub checkpoints_refused: u64,
-    /// Databases that followers got.
+    /// Number of database snapshots received by followers.
     pub images: u64,
-    /// Jobs that were done, and those that a crash cut short.
+    /// Number of completed defragmentations.
     pub defragmented: u64,
     pub installed: u64,
+    /// Number of backend jobs interrupted by a crash.
     pub cut_jobs: u64,
     pub cut_defragmenting: u64,
     pub cut_installing: u64,
-    /// Crashes before all that was committed was applied, before the log was synced, and while revisions were compacted.
+    /// Number of crashes while committed entries were not yet applied.
     pub cut_applying: u64,
     pub cut_syncing: u64,
     pub cut_compacting: u64,
-    /// Turns that ended in the middle of an entry.
+    /// Number of steps that ended with an entry partially applied.
     pub half_way: u64,
-    /// The same while the newest revision is a deletion, and crashes while an alarm stands.
+    /// Number of crashes during a compaction while the latest revision contained a deletion.
     pub cut_compacting_deletes: u64,
     pub crashes_alarmed: u64,
-    /// Losses of power after a killed process had left a commit that nobody was told of, and the next one had gone on from it.
+    /// Number of power losses after a member had restarted from a backend commit that its killed predecessor had written but not confirmed as durable.
     pub cut_doubtful: u64,
-    /// Leaders that stood still while another one led, for as long as leases may last; and those elected with entries that
-    /// nobody had committed.
+    /// Number of leaders that were replaced while paused, and stayed paused for longer than the shortest lease TTL.
     pub deposed_asleep: u64,
     pub elected_with_more: u64,
-    /// Databases that brought other users, and those that came to members with watchers.
+    /// Number of installed database snapshots that changed the auth revision.
     pub installed_users: u64,
     pub installed_watched: u64,
-    /// Syncs of logs that a slow disk delayed, and jobs of checkpointers.
+    /// Number of WAL syncs delayed by a slow disk.
     pub slow_syncs: u64,
     pub slow_jobs: u64,
-    /// Writes that a disk has no room for.
+    /// Number of writes rejected because the disk was full.
     pub refused_as_full: u64,
-    /// Writes that an alarm refused, watches that a compaction overtook, and reads of what a deletion that the page store
-    /// lacks has just left.
+    /// Number of writes rejected because of a CORRUPT alarm.
     pub refused_as_corrupt: u64,
     pub overtaken_watches: u64,
+    /// Number of reads of a state whose latest revision is a deletion not yet flushed to the backend.
     pub reads_of_deletions: u64,
-    /// Databases that came while a defragmentation was under way, and those that came before the last one was installed.
+    /// Number of database snapshots that arrived during a defragmentation and were installed after it.
     pub installed_after_defragmenting: u64,
+    /// Number of database snapshots that arrived before the previous one was installed.
     pub images_in_a_row: u64,
-    /// Transactions that failed at one of their operations, and what deletes were when they were compacted.
+    /// Number of transactions that returned an error when applied.
     pub failed_txns: u64,
-    /// Those that wanted a compacted revision.
+    /// Number of transactions that failed because they read a compacted revision.
     pub compacted_txns: u64,
-    /// … or one that is not there yet; those that found a value as expected; and revisions that change a key twice.
+    /// Number of transactions that failed because they read a future revision.
     pub future_txns: u64,
+    /// Number of successful compare-and-swap transactions.
     pub swaps: u64,
+    /// Number of revisions that change the same key twice.
     pub rewritten: u64,
     pub compactions: u64,
     pub compacted_deletes: u64,
-    /// Those that no client asked for.
+    /// Number of compactions that no client requested.
     pub own_compactions: u64,
     pub alarms: u64,
-    /// Blackouts in which every member lost entries that it had not synced.
+    /// Number of cluster-wide power losses in which every member lost unsynced entries.
     pub costly_blackouts: u64,
-    /// A leader stood still; another took over.
+    /// Number of times a leader was paused.
     pub paused_leaders: u64,
     pub leaders: u64,
     pub promoted: u64,
-    /// Database snapshots that users got, and those that were moved to a copy half way.
+    /// Number of database snapshots streamed to clients.
     pub user_images: u64,
+    /// Number of database snapshots that switched to a temporary copy while being streamed.
     pub moved_images: u64,
     pub joined: u64,
     pub retired: u64,
     pub watched: u64,
     pub gaps: u64,
-    /// Changes of users and roles; requests that were refused for want of permission: before they were proposed, when they
-    /// were applied, reads, watches; and answers to users that are not root, keys in them.
-    /// Downgrades that were enabled, and what became of the cluster's version; questions whether one could begin.
+    /// Number of times a downgrade was enabled.
     pub downgrades: u64,
     pub lowered: u64,
     pub raised: u64,
     pub judged: u64,
-    /// Watchers that went on at another member.
+    /// Number of watchers that resumed on another member.
     pub moved_watchers: u64,
-    /// Files that rotted: of the log, `.snap`, databases; members that came up with one, and those that refused it; and those
-    /// that took their place.
+    /// Number of corruptions injected into WAL segments, `.snap` files and database files, in that order.
     pub rotted: [u64; 3],
     pub rot_survived: u64,
     pub rot_refused: u64,
@@ -194,30 +203,32 @@ pub struct Report {
     pub forbidden_watches: u64,
     pub outdated: u64,
     pub answered_users: u64,
-    /// Ranges, read or in transactions that are reads, with an order; and those of some revisions only.
+    /// Number of range requests with a sort order or sort target.
     pub sorted: u64,
+    /// Number of range requests with revision filters.
     pub filtered: u64,
     pub nested_txns: u64,
-    /// Changes of leader that were asked for, and those that happened.
+    /// Number of leadership transfers requested.
     pub moves_asked: u64,
     pub moves_done: u64,
     pub readdressed: u64,
     /// Members whose clocks are too fast or too slow.
     pub drifting: u64,
     pub carried: Tally,
-    /// Parts of watch responses, and watches by [`WISHES`].
+    /// Number of watch response fragments received.
     pub fragments: u64,
+    /// Number of watches created with each option in `WATCH_OPTIONS`.
     pub watches: [u64; WISHES.len()],
     pub faults: BTreeMap<Fault, u64>,
 }
 
-/// What many runs did.
+/// Statistics aggregated over many runs.
 #[derive(Debug, Default)]
 pub struct Totals {
     pub seeds: u64,
-    /// Of the traces of all seeds, in their order: two processes that run the same seeds have the same.
+    /// Hash of the traces of all seeds, in order. Two processes that run the same seeds must compute the same value.
     traces: Digest,
-    /// Each figure in the seeds in which it is not zero.
+    /// The nonzero per-seed values of each statistic, by name.
     figures: BTreeMap<String, Vec<u64>>,
 }
 
@@ -233,9 +244,9 @@ impl Totals {
 
 impl std::fmt::Display for Totals {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        // Two spaces at least are between a name and its figures.
+        // Separate each name from its values by at least two spaces.
         let width = self.figures.keys().map(String::len).max().unwrap_or_default();
-        writeln!(f, "{:<width$}  {:>14} {:>12} {:>14}", "what", "in all", "% of seeds", "median there")?;
+        writeln!(f, "{:<width$}  {:>14} {:>12} {:>14}", "statistic", "total", "% of seeds", "nonzero median")?;
         for (name, figures) in &self.figures {
             let share = figures.len() as f64 * 100.0 / self.seeds as f64;
             let mut sorted = figures.clone();
@@ -243,27 +254,27 @@ impl std::fmt::Display for Totals {
             let median = sorted.get(sorted.len() / 2).unwrap_or(&0);
             writeln!(f, "{name:<width$}  {:>14} {share:>12.1} {median:>14}", figures.iter().sum::<u64>())?;
         }
-        writeln!(f, "traces of all seeds together: {:016x}", self.traces.0)
+        writeln!(f, "combined trace hash of all seeds: {:016x}", self.traces.0)
     }
 }
 
 impl Report {
-    /// Everything that can be added up, by name.
+    /// Returns the name and value of every counter that can be summed over runs.
     fn figures(&self) -> impl Iterator<Item = (String, u64)> {
         let named = [
             ("members", self.members),
             ("simulated seconds", self.simulated_us / 1_000_000),
             ("events", self.events),
             ("messages", self.messages),
-            ("asked", self.asked),
+            ("client requests", self.asked),
             ("writes acknowledged", self.acknowledged),
-            ("answers ambiguous", self.ambiguous),
+            ("writes with an unknown outcome", self.ambiguous),
             ("writes refused", self.refused),
             ("reads checked", self.reads),
             ("reads of a state that was no longer the newest", self.old_reads),
             ("leases renewed", self.renewed),
             ("leases expired", self.expired),
-            ("leases whose time was written down", self.lease_checkpoints),
+            ("lease checkpoints", self.lease_checkpoints),
             ("checked: durable at a majority", self.quorums),
             ("checked: a log whose sync failed is written again", self.stranded_logs),
             ("checked: a forwarded revocation is a client's", self.revocations_forwarded),
@@ -279,41 +290,41 @@ impl Report {
             ("checked: a majority confirmed the read", self.confirmed_reads),
             ("checked: a linearizable read is not stale", self.linearizable_reads),
             ("checked: progress follows its events", self.bookmarks),
-            ("reads that a sole member answers at its door", self.reads_at_rest),
+            ("reads served directly by an idle single member", self.reads_at_rest),
             ("watch outboxes filled", self.full_outboxes),
             ("messages to the wrong member", self.astray),
-            ("checkpoints and the like, cut between two disk operations", self.cut_jobs),
+            ("backend jobs interrupted by a crash", self.cut_jobs),
             ("entries", self.entries),
             ("crashes", self.crashes),
-            ("crashes, before all was applied", self.cut_applying),
-            ("crashes, before the log was synced", self.cut_syncing),
+            ("crashes, with unapplied entries", self.cut_applying),
+            ("crashes, before the WAL was synced", self.cut_syncing),
             ("crashes, while compacting", self.cut_compacting),
-            ("blackouts that cost each member unsynced entries", self.costly_blackouts),
-            ("syncs of a log that a slow disk delayed", self.slow_syncs),
-            ("checkpoints and the like that a slow disk delayed", self.slow_jobs),
-            ("died of a disk", self.died),
-            ("checkpoints", self.checkpoints),
-            ("checkpoints, refused by a full disk", self.checkpoints_refused),
-            ("databases sent", self.images),
-            ("turns that left an entry half applied", self.half_way),
-            ("databases installed", self.installed),
-            ("databases installed, cut by a crash", self.cut_installing),
-            ("databases installed, after a defragmentation", self.installed_after_defragmenting),
-            ("databases that came before the last one was installed", self.images_in_a_row),
+            ("power losses in which every member lost unsynced entries", self.costly_blackouts),
+            ("WAL syncs delayed by a slow disk", self.slow_syncs),
+            ("backend jobs delayed by a slow disk", self.slow_jobs),
+            ("members stopped by a disk failure", self.died),
+            ("flushes", self.checkpoints),
+            ("flushes, failed on a full disk", self.checkpoints_refused),
+            ("database snapshots sent", self.images),
+            ("steps that left an entry partially applied", self.half_way),
+            ("database snapshots installed", self.installed),
+            ("database snapshot installs interrupted by a crash", self.cut_installing),
+            ("database snapshots installed after a defragmentation", self.installed_after_defragmenting),
+            ("database snapshots received with an install pending", self.images_in_a_row),
             ("defragmentations", self.defragmented),
-            ("defragmentations, cut by a crash", self.cut_defragmenting),
-            ("user's snapshots", self.user_images),
-            ("user's snapshots, moved to a copy", self.moved_images),
+            ("defragmentations, interrupted by a crash", self.cut_defragmenting),
+            ("client database snapshots", self.user_images),
+            ("client database snapshots, moved to a copy", self.moved_images),
             ("failed transactions", self.failed_txns),
-            ("failed transactions, of a compacted revision", self.compacted_txns),
-            ("failed transactions, of a revision to come", self.future_txns),
-            ("transactions that found a value as expected", self.swaps),
+            ("failed transactions, compacted revision", self.compacted_txns),
+            ("failed transactions, future revision", self.future_txns),
+            ("transactions with a successful compare-and-swap", self.swaps),
             ("transactions that write a key twice", self.rewritten),
             ("compactions", self.compactions),
             ("compactions, at a deletion", self.compacted_deletes),
-            ("compactions, by the leader itself", self.own_compactions),
-            ("writes refused for want of room on the disk", self.refused_as_full),
-            ("writes refused for corrupt data", self.refused_as_corrupt),
+            ("compactions, automatic", self.own_compactions),
+            ("writes refused because the disk was full", self.refused_as_full),
+            ("writes refused because of a CORRUPT alarm", self.refused_as_corrupt),
             ("alarms raised", self.alarms),
             ("leaders", self.leaders),
             ("leaders paused", self.paused_leaders),
@@ -323,44 +334,44 @@ impl Report {
             ("leaders removed from a cluster of two voters", self.leaders_removed_from_pairs),
             ("watch events checked", self.watched),
             ("watch gaps", self.gaps),
-            ("watches overtaken by a compaction", self.overtaken_watches),
+            ("watches canceled by a compaction", self.overtaken_watches),
             ("downgrades enabled", self.downgrades),
-            ("downgrades judged", self.judged),
+            ("downgrade validations checked", self.judged),
             ("cluster versions lowered", self.lowered),
             ("cluster versions raised", self.raised),
             ("watchers moved to another member", self.moved_watchers),
-            ("rot in a log", self.rotted[0]),
-            ("rot in a .snap", self.rotted[1]),
-            ("rot in a database", self.rotted[2]),
-            ("rot refused", self.rot_refused),
-            ("rot survived", self.rot_survived),
-            ("rotten members replaced", self.replaced),
+            ("corruptions in a WAL segment", self.rotted[0]),
+            ("corruptions in a .snap file", self.rotted[1]),
+            ("corruptions in a database file", self.rotted[2]),
+            ("corruptions detected", self.rot_refused),
+            ("corruptions survived", self.rot_survived),
+            ("corrupted members replaced", self.replaced),
             ("users and roles changed", self.auth_changes),
             ("authentication enabled", self.auth_enabled),
-            ("forbidden at the door", self.forbidden_at_door),
+            ("forbidden at admission", self.forbidden_at_door),
             ("forbidden when applied", self.forbidden_at_apply),
             ("forbidden reads", self.forbidden_reads),
             ("forbidden watches", self.forbidden_watches),
             ("refused for an old auth revision", self.outdated),
-            ("answers to users other than root", self.answered_users),
+            ("responses to non-root users", self.answered_users),
             ("reads after a deletion not yet in the database", self.reads_of_deletions),
-            ("reads in an order", self.sorted),
-            ("reads answered in other ways, too", self.other_ways),
-            ("reads of members", self.member_lists),
-            ("reads of some revisions", self.filtered),
-            ("transactions in transactions", self.nested_txns),
-            ("leader moves asked for", self.moves_asked),
-            ("leader moves done", self.moves_done),
-            ("members' addresses changed", self.readdressed),
+            ("reads with sorting", self.sorted),
+            ("reads compared with the fast path or RangeStream", self.other_ways),
+            ("member list requests", self.member_lists),
+            ("reads with revision filters", self.filtered),
+            ("nested transactions", self.nested_txns),
+            ("leadership transfers requested", self.moves_asked),
+            ("leadership transfers completed", self.moves_done),
+            ("peer URLs updated", self.readdressed),
             ("clocks too fast or too slow", self.drifting),
             ("messages stopped by a partition", self.carried.stopped),
             ("messages lost", self.carried.lost),
             ("messages lost with their stream", self.carried.broken),
-            ("messages doubled", self.carried.doubled),
-            ("messages overtaking others", self.carried.overtaking),
+            ("messages duplicated", self.carried.doubled),
+            ("messages reordered", self.carried.overtaking),
             ("messages late by seconds", self.carried.late),
             ("messages on a slow link", self.carried.slow),
-            ("watch responses in parts", self.fragments),
+            ("watch response fragments", self.fragments),
         ];
         let faults = FAULTS.map(|fault| (format!("fault {fault:?}"), self.faults.get(&fault).copied().unwrap_or(0)));
         let watches = WISHES.iter().zip(self.watches).map(|((name, _), figure)| (*name, figure));
@@ -368,7 +379,7 @@ impl Report {
     }
 }
 
-/// Everything that happens, for people if they want it, and as a number.
+/// Records the events of a run as a hash and, optionally, as readable lines.
 #[derive(Debug)]
 pub struct Trace {
     hash: Digest,
@@ -376,7 +387,7 @@ pub struct Trace {
     tail: Rc<RefCell<Tail>>,
 }
 
-/// FNV-1a of numbers, little-endian, and of texts.
+/// An FNV-1a hasher for strings and little-endian integers.
 #[derive(Clone, Copy, Debug)]
 struct Digest(u64);
 
@@ -403,12 +414,12 @@ impl std::fmt::Write for Digest {
     }
 }
 
-/// How much happened, and the last of it: kept by whoever started the run, since a world that fails is gone.
+/// The length and last lines of a trace. Shared with the caller of a run, because a failed run drops its `World`.
 #[derive(Debug, Default)]
 struct Tail {
     said: u64,
     now_us: u64,
-    /// So many lines are kept.
+    /// Maximum number of lines to keep.
     keep: usize,
     lines: VecDeque<String>,
 }
@@ -422,9 +433,9 @@ impl Trace {
         self.hash.mix(numbers);
     }
 
-    /// All that people would read of it.
+    /// Adds the `Debug` representation of `value` to the trace hash.
     fn mix_shown(&mut self, what: &impl std::fmt::Debug) {
-        // It takes all.
+        // Writing to a `Digest` cannot fail.
         let _ = write!(self.hash, "{what:?}");
     }
 
@@ -449,20 +460,20 @@ impl Trace {
     }
 }
 
-/// Runs one seed. A panic of the members is an error like others.
+/// Runs the cluster simulation for one seed.
 ///
 /// # Errors
-/// What went wrong, for people.
+/// Returns a description of the failed check, or the panic message if a member panicked.
 pub fn run(seed: u64, verbose: bool) -> Result<Report, String> {
     run_shaped(seed, verbose, |_| ())
 }
 
-/// Whether a seed's cluster has users and roles.
+/// Returns whether the cluster generated from `seed` has users and roles.
 pub fn has_users(seed: u64) -> bool {
     plan::Plan::draw(&mut crate::rng::Rng::new(seed ^ world::SALT)).auth
 }
 
-/// As [`run`], in a world that `shape` has changed.
+/// Like [`run`], but lets `configure` modify the generated plan first.
 fn run_shaped(seed: u64, verbose: bool, shape: impl FnOnce(&mut plan::Plan)) -> Result<Report, String> {
     run_traced(seed, Trace::new(verbose, Rc::default()), shape)
 }

@@ -1,28 +1,28 @@
-//! The network between members: delay, loss, doubling, overtaking, and who can't reach whom.
+//! The simulated peer network, with message delay, loss, duplication, reordering and partitions.
 
 use super::plan::Plan;
 use crate::rng::Rng;
 use std::collections::BTreeMap;
 
-/// A connection that stalls delivers what it holds when it goes on: this much later at most.
+/// Maximum extra delay of a message on a stalled connection, in microseconds.
 const LATE_US: u64 = 5_000_000;
 
-/// Links are named by their ends, from and to.
+/// The state of all network links. A link is identified by its `(from, to)` member IDs.
 #[derive(Debug)]
 pub struct Net {
-    /// Until when, at least.
+    /// Partitioned links, with the earliest time at which each is restored.
     cut: BTreeMap<(u64, u64), u64>,
-    /// When the link was last cut, mended or broken.
+    /// Time at which each link was last cut, restored or reset.
     changed_us: BTreeMap<(u64, u64), u64>,
-    /// When its stream last broke.
+    /// Time at which each link's stream last broke.
     broken_us: BTreeMap<(u64, u64), u64>,
-    /// When the last message on the link arrives: unless they overtake one another, later ones come later.
+    /// Arrival time of the last message on each link, used to preserve order unless reordering is enabled.
     last_us: BTreeMap<(u64, u64), u64>,
     delay_us: (u64, u64),
-    /// Two members between whom everything takes longer, and how many times.
+    /// The pair of members whose latency is multiplied by `slow_link`.
     slow: Option<(u64, u64)>,
     slow_link: u64,
-    /// Of a thousand.
+    /// Number of messages lost per thousand. `duplicated` and `late` use the same unit.
     lost: u64,
     doubled: u64,
     late: u64,
@@ -30,23 +30,23 @@ pub struct Net {
     pub tally: Tally,
 }
 
-/// What became of messages.
+/// Counts of messages affected by each kind of network fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
-    /// On a link that is cut.
+    /// Messages dropped by a partition.
     pub stopped: u64,
     pub lost: u64,
     pub doubled: u64,
-    /// Sent later than another one and there before it.
+    /// Messages that arrived before a message that was sent earlier.
     pub overtaking: u64,
-    /// By seconds.
+    /// Messages delayed by up to several seconds.
     pub late: u64,
-    /// With the stream that they were on.
+    /// Messages lost because their stream broke.
     pub broken: u64,
     pub slow: u64,
 }
 
-/// When a message arrives: never, once, or twice.
+/// Arrival times of a message: none if it is lost, two if it is duplicated.
 pub type Arrivals = Vec<u64>;
 
 impl Net {
@@ -67,19 +67,19 @@ impl Net {
         }
     }
 
-    /// The two members that the slow link is between.
+    /// Makes the link between members `a` and `b` the slow link.
     pub fn slow_down(&mut self, a: u64, b: u64) {
         self.slow = Some((a, b));
     }
 
-    /// No more faults; what was cut is mended.
+    /// Disables message faults and ends all partitions.
     pub fn heal(&mut self, now_us: u64) {
         (self.lost, self.doubled, self.late, self.reorder) = (0, 0, 0, false);
         self.cut.values_mut().for_each(|until_us| *until_us = now_us);
         self.mend(now_us);
     }
 
-    /// Mends what was cut for long enough.
+    /// Restores the links whose partition has expired.
     pub fn mend(&mut self, now_us: u64) {
         for (link, _) in self.cut.extract_if(.., |_, until_us| *until_us <= now_us) {
             self.changed_us.insert(link, now_us);
@@ -92,7 +92,7 @@ impl Net {
         self.changed_us.insert((from, to), now_us);
     }
 
-    /// The streams between the two are new from now on.
+    /// Resets the streams between members `a` and `b`, dropping the messages in flight.
     pub fn break_streams(&mut self, a: u64, b: u64, now_us: u64) {
         for link in [(a, b), (b, a)] {
             self.changed_us.insert(link, now_us);
@@ -100,7 +100,7 @@ impl Net {
         }
     }
 
-    /// Whether the stream broke while the message was on its way.
+    /// Returns whether the link's stream broke while a message sent at `sent_us` was in flight.
     pub fn is_lost(&mut self, link: (u64, u64), sent_us: u64) -> bool {
         let lost = self.broken_us.get(&link).is_some_and(|broken_us| sent_us <= *broken_us);
         self.tally.broken += u64::from(lost);
@@ -111,13 +111,13 @@ impl Net {
         self.cut.contains_key(&(from, to))
     }
 
-    /// Since when the two can talk, if they can.
+    /// Returns the time since which `a` and `b` have been connected in both directions, or `None` if they are not.
     pub fn connected_since_us(&self, a: u64, b: u64) -> Option<u64> {
         let since = |link: (u64, u64)| self.changed_us.get(&link).copied().unwrap_or(0);
         (!self.is_cut(a, b) && !self.is_cut(b, a)).then(|| since((a, b)).max(since((b, a))))
     }
 
-    /// What becomes of a message; `once`: it travels on a connection that is not tried again.
+    /// Decides if and when a message arrives. If `once` is set, the message uses a connection without retries and is never duplicated or stalled.
     pub fn carry(&mut self, rng: &mut Rng, now_us: u64, link: (u64, u64), once: bool) -> Arrivals {
         if self.cut.contains_key(&link) {
             self.tally.stopped += 1;

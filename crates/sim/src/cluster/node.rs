@@ -1,13 +1,12 @@
-//! One machine: its disk, its clock, and the process on it, which is the shipping member and log writer.
+//! A simulated machine: a disk, a clock, and a process that runs the production member and WAL writer.
 //!
 //! ```text
-//! inbox ─► core: Member ──Effects──► (visible when the turn is over) ─► network, log, clients, watch hub
-//!            ▲      ▲                        │ log tasks
-//!            │      └── Logged ◄── log writer ◄┘   (takes at once, has synced when its time is over)
-//!            └── Checkpointed ◄── checkpointer
+//! inbox ─► core: Member ──Effects──► (visible when the step ends) ─► network, WAL, clients, watch hub
+//!            ▲      ▲                        │ WAL tasks
+//!            │      └── Logged ◄── WAL writer ◄┘   (writes immediately, syncs after a delay)
+//!            └── Flushed ◄── flush thread
 //! ```
-//! A crash discards what is not visible yet: turns and syncs that are under way. A checkpointer's job it finds not begun, cut
-//! at any of its disk operations, or durable without the member knowing.
+//! A crash discards the effects of steps and syncs in progress. It can leave a backend job not started, interrupted at any disk operation, or durable but not yet reported to the member.
 
 use super::images::Sending;
 use super::plan::Plan;
@@ -30,11 +29,11 @@ pub const ELECTION_TICKS: u64 = 10;
 pub const CLUSTER_ID: u64 = 0xcdf8_18e1_94e3_a8c4;
 const COMPACTION_PAUSE_MS: u64 = 10;
 
-/// Who waits for an answer.
+/// Identifies the recipient of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ticket {
     Client(u64),
-    /// A member asked on behalf of its client.
+    /// Another member, which forwarded the request for its client.
     Forwarded {
         from: u64,
         life: u64,
@@ -42,7 +41,7 @@ pub enum Ticket {
     },
 }
 
-/// What a member hears.
+/// An input to a member's core.
 #[derive(Debug)]
 pub enum Input {
     Call(Ticket, Who, Request),
@@ -54,7 +53,7 @@ pub enum Input {
     Versions(BTreeMap<u64, Option<String>>),
 }
 
-/// What a turn brought forth; not visible to anybody before it is over.
+/// The outputs of one step of a member. They become visible only when the step ends.
 #[derive(Debug)]
 pub struct Effects {
     pub messages: Vec<Message>,
@@ -67,63 +66,64 @@ pub struct Process {
     pub member: Member<Ticket>,
     pub log: LogWriter,
     pub inbox: VecDeque<Input>,
-    /// A turn is under way.
+    /// Whether a step is in progress.
     pub busy: bool,
-    /// Given to the log's writer, which is busy.
+    /// Tasks waiting for the WAL writer to become idle.
     pub queued: Vec<LogTask>,
     pub writing: bool,
     pub job: Option<Box<CheckpointJob>>,
-    /// Of the job that is under way.
+    /// The kind of the backend job in progress.
     pub job_kind: Option<JobKind>,
-    /// Snapshots on their way to users.
+    /// Database snapshots being streamed to clients.
     pub images: Vec<Sending>,
-    /// By the numbers of their calls.
+    /// Reads in progress, by call ID.
     pub readings: BTreeMap<u64, Reading>,
     /// The newest published state.
     pub visible: Arc<Applied>,
-    /// When the core looks again.
+    /// Time of the core's next scheduled step.
     pub wake_us: Option<u64>,
     pub started_us: u64,
 }
 
-/// A machine.
+/// A simulated machine. Its disk and clock persist across restarts of the member process.
 pub struct Node {
     pub id: u64,
     pub disk: SimDisk,
     founders: Vec<Founder>,
-    /// The clock's rate, parts in a million more than that of the world's.
+    /// Clock drift relative to simulation time, in parts per million. Positive means fast.
     pub drift_ppm: i64,
-    /// What the time of day was at each start.
+    /// Wall-clock time of each process start.
     started_ms: BTreeSet<u64>,
-    /// What it jumped, all together.
+    /// Sum of all jumps of this machine's clock.
     pub jumped_ms: u64,
     pub process: Option<Process>,
-    /// Counts processes: what was meant for an older one is nothing to a newer.
+    /// Incremented at each process start, so that events for an earlier process can be ignored.
     pub life: u64,
-    /// Stands still until then.
+    /// Time until which the process is paused.
     pub paused_until_us: u64,
-    /// Syncs take so much longer at most, until then.
+    /// The slow-disk fault as (maximum extra sync latency, end time), in microseconds.
     pub slow: (u64, u64),
-    /// A disk fault is armed.
+    /// Whether a disk fault has been injected and may trigger.
     pub armed: bool,
-    /// When the next checkpoint begins to write, the disk has so many bytes left, for so many µs.
+    /// A full-disk fault to inject when the next flush starts writing, as (free bytes, duration in microseconds).
     pub fills_up: Option<(u64, u64)>,
-    /// Bytes of its files are not what was written.
+    /// Whether corruption has been injected into this machine's files.
     pub rotten: bool,
     pub shadow: Shadow,
-    /// Index of the newest snapshot that the log records, whatever happens.
+    /// Index of the latest raft snapshot that is durably recorded in the WAL.
     pub recorded: u64,
-    /// The page store holds what entries up to here did, whatever happens; and up to where it will when the job is done.
+    /// Index up to which applied entries are durable in the backend.
     pub checkpointed: u64,
+    /// The value that `flushed_index` will have when the current job completes.
     pub checkpointing: u64,
-    /// What the last process found there when it came up, and counted on.
+    /// The consistent index that the latest process found in the backend at startup and relied on.
     pub stood_on: u64,
-    /// A killed process left more there than anybody was told of.
+    /// Whether a killed process left a backend commit that it had not confirmed as durable.
     pub doubtful: bool,
     pub streams: Option<Streams>,
-    /// A database came, and is not installed yet.
+    /// Whether a database snapshot has been received but not yet installed.
     pub received: bool,
-    /// The last job that was done, and when.
+    /// Kind and completion time of the last backend job.
     pub last_job: Option<(JobKind, u64)>,
 }
 
@@ -164,30 +164,30 @@ impl Node {
         }
     }
 
-    /// The machine's own clock, ms.
+    /// Converts simulation time to this machine's clock, in milliseconds.
     pub fn clock_ms(&self, now_us: u64) -> u64 {
         let off = now_us as i64 / 1_000_000 * self.drift_ppm;
         (now_us as i64 + off) as u64 / 1000 + self.jumped_ms
     }
 
-    /// When the world's clock shows what is `at_ms` on this machine's, at the earliest.
+    /// Returns the delay in microseconds until this machine's clock reaches `at_ms`, ignoring further drift.
     pub fn world_us(&self, at_ms: u64, now_us: u64) -> u64 {
         at_ms.saturating_sub(self.clock_ms(now_us)) * 1000
     }
 
-    /// Starts the process on whatever the disk holds.
+    /// Starts the member process from the current contents of the disk.
     ///
     /// # Errors
-    /// It does not come up.
+    /// Returns the member's startup error.
     pub fn boot(&mut self, now_us: u64, rng: &mut Rng, plan: &Plan) -> Result<Effects, Fatal> {
         let mut config = self.boot_config(now_us, rng, plan);
-        // Ids are made of it, as Go's: a clock that is set back to the very millisecond of an earlier start repeats them.
+        // As in Go etcd, request IDs derive from the start time. Keep start times unique, or IDs would repeat.
         while !self.started_ms.insert(config.wall_ms) {
             config.wall_ms += 1;
         }
         let (mut member, log, _warnings) = Member::boot(config)?;
         let mut effects = effects(&mut member);
-        // It begins with all of it: nobody sees what was in between.
+        // Drop the intermediate states of WAL replay, because clients only see the state after startup.
         effects.outputs.retain(|output| !matches!(output, Output::Published { .. }));
         let visible = member.applied().clone();
         self.life += 1;
@@ -209,12 +209,12 @@ impl Node {
         Ok(effects)
     }
 
-    /// Whom the process takes for the leader; 0: nobody, or it does not run.
+    /// Returns the leader known to this member, or 0 if there is none or the process is down.
     pub fn leader(&self) -> u64 {
         self.process.as_ref().map_or(0, |process| process.member.leader())
     }
 
-    /// What the process found in its log.
+    /// Returns the entries, term and vote that the process recovered from its WAL.
     pub fn found(&self) -> Shadow {
         let Some(process) = &self.process else { return Shadow::default() };
         let storage = process.member.raft().storage();
@@ -289,15 +289,15 @@ fn effects(member: &mut Member<Ticket>) -> Effects {
 }
 
 impl Process {
-    /// Whether entries are committed that nobody has seen applied.
+    /// Returns whether some committed entries are not yet in the published state.
     pub fn has_to_apply(&self) -> bool {
         self.member.raft().basic_status().hard_state.commit > self.visible.index()
     }
 
-    /// Takes everything that came, and works until it has to wait for others.
+    /// Handles all queued inputs and runs the member until it needs further input.
     ///
     /// # Errors
-    /// The disk failed, or state is corrupt.
+    /// Fails if the disk failed or the state is corrupt.
     pub fn turn(&mut self, now_ms: u64, active: BTreeMap<u64, u64>) -> Result<Effects, Fatal> {
         self.member.set_active(active);
         for input in std::mem::take(&mut self.inbox) {

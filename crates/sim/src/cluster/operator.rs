@@ -1,4 +1,4 @@
-//! An operator: adds members, promotes learners, removes members, replaces what died for good.
+//! A simulated operator that adds, promotes and removes members, and replaces permanently failed ones.
 
 use super::clients::What;
 use super::node::Node;
@@ -8,7 +8,7 @@ use api::pb::etcdserverpb as pb;
 use disk::Crash;
 use server::Request;
 
-/// More members than this are not wanted.
+/// Maximum size to which the operator grows a cluster.
 const MEMBERS_MAX: usize = 5;
 
 /// How long a removed member keeps running. The server waits one second and then drains its connections, which is
@@ -16,7 +16,7 @@ const MEMBERS_MAX: usize = 5;
 const EXIT_DELAY_US: u64 = 4_000_000;
 
 impl World {
-    /// A change, now and then; and whoever belongs to the cluster is switched on, whoever does not, off.
+    /// Requests a random membership change and schedules the next one. Sometimes also starts or stops machines to match the membership.
     pub(super) fn operate(&mut self) -> Result<(), String> {
         if self.peace || !self.plan.reconfigure {
             return Ok(());
@@ -40,8 +40,7 @@ impl World {
             (0..=1, _) if members.len() < members_max => self.addition(),
             _ if members.len() > 2 || members.len() == 2 && self.plan.shrink_to_one => {
                 let it = &members[self.rng.below(members.len() as u64) as usize];
-                // Of two voters none: whoever is left and crashes before it has heard that the other one's removal is committed
-                // needs that one's vote, and it is gone. So says the protocol; etcd, too, is stuck then.
+                // Do not normally remove one of two voters. If the remaining voter crashes before it learns that the removal is committed, it needs the removed member's vote forever. This is inherent in the protocol and also affects Go etcd.
                 let voters = members.iter().filter(|m| !m.is_learner).count();
                 let voters_min = if self.plan.shrink_to_one { 1 } else { 2 };
                 if voters <= voters_min && !it.is_learner {
@@ -54,7 +53,7 @@ impl World {
         self.call(at, What::Member, request)
     }
 
-    /// A member is known under another address from now on, if that is nobody's and the member is there.
+    /// Sends a MemberUpdate request to member `at`. Some requests deliberately use an unknown member ID or a peer URL that is taken.
     pub(super) fn readdress(&mut self, at: u64) -> Result<(), String> {
         let members = &self.members.1;
         let Some(member) = members.get(self.rng.below(members.len() as u64) as usize) else { return Ok(()) };
@@ -64,7 +63,7 @@ impl World {
         self.call(at, What::Member, Request::MemberUpdate(pb::MemberUpdateRequest { id, peer_ur_ls }))
     }
 
-    /// What docs/operations says of a member whose data is damaged: it is removed, and a new one takes its place.
+    /// Performs the next step of replacing a member with corrupted data, as described in docs/operations: remove it, then add a new member.
     pub(super) fn replace(&mut self, id: u64) -> Result<(), String> {
         let ids: Vec<u64> = self.nodes.values().filter(|n| n.process.is_some()).map(|n| n.id).collect();
         let there = self.members.1.iter().any(|m| m.id == id);
@@ -83,7 +82,7 @@ impl World {
             return self.call(at, What::Member, Request::MemberRemove(pb::MemberRemoveRequest { id }));
         }
         self.reconcile()?;
-        // It was removed itself, and has just been switched off: another one is asked next time.
+        // The chosen member was itself removed and has just been stopped. The next attempt picks another.
         if self.visible(at).is_err() {
             return Ok(());
         }
@@ -104,7 +103,7 @@ impl World {
         format!("http://10.1.{}.{}:2380", n >> 8 & 0xff, n & 0xff)
     }
 
-    /// A machine for a new member.
+    /// Creates a machine for a newly added member and schedules its start.
     pub(super) fn enlist(&mut self, id: u64) -> Result<(), String> {
         if self.nodes.contains_key(&id) || self.retired.contains(&id) {
             return Ok(());
@@ -119,7 +118,7 @@ impl World {
         Ok(())
     }
 
-    /// The machines are those of the members.
+    /// Starts machines for added members and shuts down those of removed members.
     pub(super) fn reconcile(&mut self) -> Result<(), String> {
         let members: Vec<u64> = self.members.1.iter().map(|m| m.id).collect();
         if members.is_empty() {
@@ -127,12 +126,12 @@ impl World {
         }
         let is_stranger = |id: &u64| !members.contains(id) && !self.exiting.contains(id);
         let strangers: Vec<u64> = self.nodes.keys().copied().filter(is_stranger).collect();
-        // Who was just added may not know it yet, but he is in the list; who is not, was removed.
+        // A new member is listed even before it learns of its own addition, so any unlisted member has been removed.
         strangers.into_iter().for_each(|id| self.retire(id));
         members.into_iter().try_for_each(|id| self.enlist(id))
     }
 
-    /// Who watched at a member that is gone goes to another, if clients do that.
+    /// Moves the watch clients of a removed member to other members, if the plan lets watchers move.
     fn find_others(&mut self, from: u64, streams: Option<Streams>) {
         let runs = |node: &&Node| node.process.is_some() && node.streams.is_some();
         let others: Vec<u64> = self.nodes.values().filter(runs).map(|node| node.id).collect();
@@ -152,7 +151,7 @@ impl World {
         }
     }
 
-    /// A removed member's machine is switched off for good.
+    /// Permanently shuts down the machine of a removed member.
     pub(super) fn retire(&mut self, id: u64) {
         if let Some(mut node) = self.nodes.remove(&id) {
             self.find_others(id, node.streams.take());

@@ -1,36 +1,36 @@
-//! What a seed's world is like. Swarm: each seed has its own mix, and lacks most faults, so that none hides another.
+//! The configuration generated from a seed. This is swarm testing: each seed enables only a few kinds of fault, so that one kind does not mask another.
 
 use crate::rng::Rng;
 use crate::streams::OUTBOX_MAX;
 
-/// Faults that the world knows.
+/// A kind of fault that the simulator can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
-    /// A process dies, its disk keeps what was written.
+    /// A process is killed. Written data survives even if it was not synced.
     Kill,
-    /// A machine loses power, and its disk what was not synced.
+    /// A machine loses power and may lose unsynced data.
     Power,
     /// All machines lose power at once.
     Blackout,
-    /// A process stands still for a while.
+    /// A process is suspended temporarily.
     Pause,
-    /// Two groups can't reach each other.
+    /// The network is partitioned into two groups.
     Split,
-    /// One member reaches nobody.
+    /// One member is partitioned from all others.
     Isolate,
     /// Messages pass in one direction only.
     OneWay,
-    /// The streams between two members break: raft's messages on their way are lost.
+    /// The streams between two members break, and raft messages in flight are lost.
     Break,
-    /// A disk takes long to sync: the log, and what checkpoints, defragmentations and installations write.
+    /// Disk syncs are slow, which delays the WAL, flushes, defragmentation and database snapshot installation.
     SlowDisk,
-    /// A write or a sync fails, or the power goes in the middle of what is written.
+    /// A read, write or sync fails, or power is lost in the middle of writing.
     BadDisk,
     /// A disk is nearly full for a while.
     FullDisk,
-    /// Bytes that were synced are others, of one member at a time.
+    /// Bit rot: synced data is corrupted, on one member at a time.
     Rot,
-    /// A machine's clock is later all at once, as of one that was moved. (Back it never goes: that is what monotonic means.)
+    /// A machine's monotonic clock jumps forward, as after a VM migration. It never goes backward.
     Jump,
 }
 
@@ -50,41 +50,42 @@ pub const FAULTS: [Fault; 13] = [
     Fault::Jump,
 ];
 
-/// The mix.
+/// The cluster configuration, workload and faults of one run.
 #[derive(Clone, Debug)]
 pub struct Plan {
     pub members: u64,
     pub faults: Vec<Fault>,
-    /// Between two faults, on average.
+    /// Average interval between faults.
     pub fault_every_us: u64,
-    /// Every second fault hits a leader, if there is one.
+    /// Whether half of all faults target the current leader.
     pub at_leaders: bool,
-    /// How long a fault lasts at most.
+    /// Maximum duration of a fault.
     pub fault_lasts_us: u64,
-    /// Between two client operations, on average.
+    /// Average interval between client requests.
     pub ask_every_us: u64,
-    /// Client operations before peace comes.
+    /// Number of client requests to send before the liveness phase.
     pub asks: u64,
-    /// Members are added, promoted and removed.
+    /// Whether the operator adds, promotes and removes members.
     pub reconfigure: bool,
     /// A cluster of two voters may lose one of them. That is safe only without faults and message loss: the remaining
     /// voter needs the removed one's vote until it learns that the removal is committed.
     pub shrink_to_one: bool,
     pub move_leader: bool,
-    /// Of a hundred client operations.
+    /// Percentage of client requests that are defragmentations.
     pub defragments: u64,
+    /// Percentage of client requests that download a database snapshot.
     pub images: u64,
     pub delay_us: (u64, u64),
-    /// Of a thousand messages.
+    /// Number of messages lost per thousand.
     pub lost: u64,
     pub doubled: u64,
-    /// Messages overtake one another.
+    /// Whether messages may be delivered out of order.
     pub reorder: bool,
     pub sync_us: (u64, u64),
-    /// How fast the slowest and the fastest clock go, parts in a million off.
+    /// Maximum clock drift in either direction, in parts per million.
     pub drift_ppm: u64,
     pub pre_vote: bool,
-    /// How often leases are checkpointed.
+    /// Interval between lease checkpoints, or `None` to disable them.
     pub lease_checkpoint_ms: Option<u64>,
     pub streams: u64,
     pub ttl: (u64, u64),
@@ -95,46 +96,45 @@ pub struct Plan {
     pub release_delay_ms: u64,
     pub checkpoint_bytes: usize,
     pub checkpoint_ms: u64,
-    /// A checkpoint, or whatever else its thread does, begins so late at most.
+    /// Maximum delay before a flush or other backend job starts.
     pub job_delay_us: u64,
     pub compaction_batch: usize,
-    /// Keys that a request deletes in one turn.
+    /// Maximum number of keys that a request deletes in one step.
     pub keys_at_once: usize,
-    /// The leader compacts what is older than this by itself, ms; 0: it does not.
+    /// Retention period for auto-compaction, in milliseconds. 0 disables it.
     pub auto_compaction_ms: u64,
     pub quota: i64,
-    /// There are users and roles.
+    /// Whether clients create users and roles and enable auth.
     pub auth: bool,
-    /// Downgrades are enabled and cancelled.
+    /// Whether clients enable and cancel downgrades.
     pub downgrade: bool,
-    /// Clients say that data are corrupt, and that they are not. Leases that run out then stay, as in Go, and who renews one
-    /// waits: only for worlds whose leases last.
+    /// Whether clients toggle the CORRUPT alarm. Requires long lease TTLs because, as in Go etcd, the alarm prevents expired leases from being revoked, and renewing such a lease blocks.
     pub corrupt: bool,
-    /// Watchers go on at other members.
+    /// Whether watch clients move between members.
     pub roam: bool,
-    /// Members refuse proposals while changes that the page store lacks take so much memory.
+    /// Memory used by unflushed changes at which members reject proposals, in bytes.
     pub unwritten_bytes: usize,
-    /// The time of day may be wrong by so much, and is another one each time a machine starts.
+    /// Range of the wall-clock error, in milliseconds. A new error is chosen at each process start.
     pub time_of_day_off_ms: u64,
-    /// Members get other addresses.
+    /// Whether members' peer URLs are updated.
     pub readdress: bool,
-    /// Of the page stores, bytes.
+    /// Backend page size, in bytes.
     pub page_size: u32,
-    /// Responses that wait for a watching client before its watchers fall behind.
+    /// Number of responses that can be queued for a watch client before its watchers fall behind.
     pub outbox: usize,
-    /// Between two of the members everything takes so many times as long.
+    /// Latency multiplier for the link between one pair of members.
     pub slow_link: u64,
-    /// Of a thousand messages: they come seconds later, when others have long been answered.
+    /// Number of messages per thousand that are delayed by up to several seconds.
     pub late: u64,
-    /// Of a thousand messages: they come to another member, too.
+    /// Number of messages per thousand that are also delivered to the wrong member.
     pub astray: u64,
-    /// Of the logs.
+    /// WAL segment size, in bytes.
     pub segment_bytes: u64,
 }
 
 impl Plan {
     pub fn draw(rng: &mut Rng) -> Plan {
-        // Drawn apart: worlds without what is new stay what they were.
+        // Newer options use a separate generator, so that adding one does not change the rest of an existing seed's plan.
         let mut more = Rng::new(rng.clone().draw());
         let later = [Fault::FullDisk, Fault::Rot, Fault::Jump];
         let faults = FAULTS.into_iter().filter(|fault| !later.contains(fault) && rng.one_in(3)).collect();
@@ -158,7 +158,7 @@ impl Plan {
             sync_us: [(50, 300), (200, 3_000), (1_000, 60_000)][rng.below(3) as usize],
             drift_ppm: if rng.one_in(2) { rng.below(20_000) } else { 0 },
             pre_vote: !rng.one_in(4),
-            // Rare enough for moments in which all members are at the same entry.
+            // Keep lease checkpoints infrequent, so that all members are sometimes at the same index.
             lease_checkpoint_ms: rng.one_in(2).then(|| 10_000 + more.below(20_000)),
             streams: rng.below(4),
             ttl: [(1, 6), (2, 60), (500, 4000)][rng.below(3) as usize],
@@ -188,7 +188,7 @@ impl Plan {
             astray: 0,
             segment_bytes: 0,
         };
-        // A member that is refused its data is replaced; beside other changes that could cost the quorum.
+        // A corrupted member gets replaced, which could lose the quorum if other membership changes ran concurrently.
         if more.one_in(4) && plan.members >= 3 && !plan.reconfigure {
             plan.faults.push(Fault::Rot);
         }
@@ -204,7 +204,7 @@ impl Plan {
         plan.outbox = [OUTBOX_MAX, OUTBOX_MAX, 1, 10][more.below(4) as usize];
         plan.slow_link = if more.one_in(4) { 10 } else { 1 };
         plan.auto_compaction_ms = if more.one_in(4) { 1000 + more.below(9000) } else { 0 };
-        // A compaction that the alarm refuses is tried again, and again, as in Go: there would be no quiet.
+        // As in Go etcd, an auto-compaction rejected by the CORRUPT alarm is retried forever, so the cluster would never become idle.
         plan.corrupt = more.one_in(3) && plan.ttl.0 >= 500 && plan.auto_compaction_ms == 0;
         plan.late = if more.one_in(2) && plan.reorder { 1 + more.below(20) } else { 0 };
         if more.one_in(4) {

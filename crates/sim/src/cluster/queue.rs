@@ -1,8 +1,8 @@
-//! What is to happen, in the order of simulated time; what is to happen at the same moment, in the order of its planning.
+//! The event queue, ordered by simulated time. Simultaneous events run in the order in which they were scheduled.
 
 use std::collections::BTreeMap;
 
-/// The queue, and the present: microseconds since the world began.
+/// Scheduled events and the current simulated time, in microseconds since the start of the run.
 #[derive(Debug)]
 pub struct Queue<E> {
     events: BTreeMap<(u64, u64), E>,
@@ -21,13 +21,13 @@ impl<E> Queue<E> {
         self.now_us
     }
 
-    /// Plans an event so many microseconds from now.
+    /// Schedules `event` to occur `delay_us` microseconds from now.
     pub fn after(&mut self, delay_us: u64, event: E) {
         self.planned += 1;
         self.events.insert((self.now_us + delay_us, self.planned), event);
     }
 
-    /// The next event up to `until_us`; time goes on to its moment, or to `until_us` when there is none.
+    /// Removes the next event due by `until_us` and advances the clock to it. If there is none, advances the clock to `until_us`.
     pub fn pop_until(&mut self, until_us: u64) -> Option<E> {
         let next = self.events.first_entry().filter(|next| next.key().0 <= until_us);
         match next {

@@ -1,5 +1,4 @@
-//! Readers: each takes the newest state that its member has published and answers from it, however far the member has come
-//! meanwhile: more entries, checkpoints, compactions, defragmentations, a leader's database in the place of its own.
+//! Simulated reader threads. Each read pins its member's latest published state and must be served from it, even if the member meanwhile applies entries, flushes, compacts, defragments or installs a database snapshot.
 
 use super::clients::{Asked, What};
 use super::world::{Event, World};
@@ -10,15 +9,15 @@ use server::{Fatal, Request, Response, Who, access, read};
 use std::sync::Arc;
 use store::Applied;
 
-/// One reader in so many takes its time.
+/// One read in N is delayed.
 const SLOW_ONE_IN: u64 = 8;
-/// This much at most.
+/// Maximum delay of a slow read, in microseconds.
 const SLOW_US: u64 = 2_000_000;
 
-/// Of RangeStream: a few of the larger values are more.
+/// RangeStream chunk size, small enough that the larger test values exceed it.
 const CHUNK_BYTES: usize = 4 << 10;
 
-/// A read that is under way.
+/// A read in progress, with the state that it pinned.
 pub struct Reading {
     asked: Asked,
     who: Who,
@@ -27,19 +26,19 @@ pub struct Reading {
 }
 
 impl World {
-    /// The member lets a read run.
+    /// Starts a read that the member has cleared to run.
     pub(super) fn read(&mut self, id: u64, call: u64, who: &Who, request: &Request) -> Result<(), String> {
-        let Some(asked) = self.calls.remove(&call) else { return Err(format!("a read that nobody asked: {call}")) };
+        let Some(asked) = self.calls.remove(&call) else { return Err(format!("read for unknown request {call}")) };
         self.check_let_in(id, &asked)?;
-        // After a change of membership it is not known here whom the leader counts.
+        // Skip the quorum check after a membership change, because the leader's current voter set is not known here.
         if matches!(asked.what, What::Read { linearizable: true }) && self.history.changed_at() <= self.plan.members {
             self.report.confirmed_reads += u64::from(self.plan.members > 1);
             self.confirmations.check(asked.asked_us, self.plan.members).map_err(|e| format!("{id:x}: {e}"))?;
         }
         let reading = Reading { asked, who: who.clone(), request: request.clone(), state: self.visible(id)? };
-        let node = self.nodes.get_mut(&id).expect("it lives");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
         let life = node.life;
-        node.process.as_mut().expect("it lives").readings.insert(call, reading);
+        node.process.as_mut().expect("the member is running").readings.insert(call, reading);
         if !self.rng.one_in(SLOW_ONE_IN) {
             return self.finish_read(id, call);
         }
@@ -48,12 +47,12 @@ impl World {
         Ok(())
     }
 
-    /// It answers from the state that it took.
+    /// Runs a pending read on its pinned state and checks the result.
     pub(super) fn finish_read(&mut self, id: u64, call: u64) -> Result<(), String> {
-        let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("it lives");
-        let Reading { asked, who, request, state } = process.readings.remove(&call).expect("it is under way");
+        let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("the member is running");
+        let Reading { asked, who, request, state } = process.readings.remove(&call).expect("the read is pending");
         self.report.old_reads += u64::from(process.visible.index() > state.index());
-        let model = self.history.model(state.index()).ok_or("a member is ahead of all others")?.clone();
+        let model = self.history.model(state.index()).ok_or("applied index is beyond the recorded history")?.clone();
         let allowed = access::check_read(&who, &request, &state).map_err(store::Error::Refused);
         let (seen, other_ways) = match allowed.and_then(|()| answers(&state, &request)) {
             Ok((response, other_ways)) => (Ok(response), other_ways),
@@ -88,12 +87,12 @@ impl World {
     }
 }
 
-/// The answer of a reader, and of whoever else would answer this: a network thread, if it is quick, and a RangeStream.
+/// Returns the response of the normal read path, and those of the small-read fast path and RangeStream where they apply.
 fn answers(state: &Arc<Applied>, request: &Request) -> Result<(Response, Vec<Response>), store::Error> {
     let answer = read::run(state, request.clone(), &|_| true)?;
     let quick = read::quick(state, request).transpose()?;
     let streamed = match request {
-        // Others are refused.
+        // RangeStream rejects other sort orders and revision filters.
         Request::Range(r) if (r.sort_order == 0 || (r.sort_order, r.sort_target) == (1, 0)) && !is_filtered(r) => {
             Some(in_chunks(state, r)?)
         }
@@ -106,7 +105,7 @@ fn answers(state: &Arc<Applied>, request: &Request) -> Result<(Response, Vec<Res
     Ok((as_the_model(answer), quick.into_iter().chain(streamed).map(as_the_model).collect()))
 }
 
-/// The chunks of a RangeStream, put together as a client does it.
+/// Runs a RangeStream and merges its chunks, as a client would.
 fn in_chunks(state: &Arc<Applied>, r: &pb::RangeRequest) -> Result<Response, store::Error> {
     let mut stream = state.range_stream(r, CHUNK_BYTES)?;
     let mut whole = pb::RangeResponse::default();

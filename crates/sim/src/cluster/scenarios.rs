@@ -1,31 +1,32 @@
-//! Worlds in which a known bug of etcd's would show (T1 to T27 of pains-and-traps): a seed's mix, bent until what the bug
-//! needs happens, and the figure that says that it did. docs/TESTING.md names the tests beside them.
+//! Scenarios that recreate the conditions of known etcd bugs (T1 to T27 in docs/TESTING.md, which also lists related tests).
+//!
+//! Each scenario adjusts a seed's plan to make the bug's trigger condition likely, and names a counter that shows that it occurred.
 
 use super::plan::{Fault, Plan};
 use super::{Report, run_shaped};
 
-/// One of them.
+/// A simulation setup that targets one known bug.
 pub struct Scenario {
-    /// `tNN_` and what happens.
+    /// The bug's ID, such as `t01`, followed by a short description of the scenario.
     pub name: &'static str,
-    /// etcd's bug.
+    /// A description of the original bug.
     pub bug: &'static str,
     pub(super) shape: fn(&mut Plan),
-    /// How often what the bug needs happened.
+    /// Returns how often the bug's trigger condition occurred in a run.
     happened: fn(&Report) -> u64,
 }
 
 impl Scenario {
-    /// Runs one seed of it; answers how often what the bug needs happened.
+    /// Runs the scenario with `seed` and returns how often the bug's trigger condition occurred.
     ///
     /// # Errors
-    /// What went wrong, for people.
+    /// Returns a description of the failed check.
     pub fn run(&self, seed: u64, verbose: bool) -> Result<u64, String> {
         run_shaped(seed, verbose, self.shape).map(|report| (self.happened)(&report))
     }
 }
 
-/// Nothing but what the scenario asks for, and quickly.
+/// Resets the plan to a fast-running baseline without faults or optional features.
 fn bare(plan: &mut Plan) {
     plan.faults.clear();
     plan.fault_every_us = 1_000_000;
@@ -49,7 +50,7 @@ fn with(plan: &mut Plan, faults: &[Fault]) {
     plan.faults = faults.to_vec();
 }
 
-/// Members fall so far behind that they get a database, again and again.
+/// Configures partitions that repeatedly make followers lag enough to need a database snapshot.
 fn falling_behind(plan: &mut Plan) {
     with(plan, &[Fault::Isolate, Fault::Split]);
     plan.fault_every_us = 500_000;
@@ -66,7 +67,7 @@ pub const SCENARIOS: &[Scenario] = &[
         shape: |plan| {
             with(plan, &[Fault::Kill, Fault::Power]);
             plan.fault_every_us = 300_000;
-            // Others have an entry before the own log does: it is committed, and not applied yet.
+            // With slow syncs, peers often persist an entry first, so it is committed before this member can apply it.
             plan.sync_us = (1_000, 60_000);
         },
         happened: |report| report.cut_applying,
@@ -111,7 +112,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t06_a_transaction_reads_a_compacted_revision",
-        bug: "< 3.7: members that were not asked skipped the range and its check",
+        bug: "< 3.7: members other than the proposer skipped the range and its revision check",
         shape: |plan| {
             with(plan, &[Fault::Kill]);
             plan.asks = 3000;
@@ -143,7 +144,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "b01_the_newest_meta_page_rots",
-        bug: "bbolt's: the meta page before the newest one is followed into pages that were written over",
+        bug: "bbolt: falling back to the previous meta page reads pages that were overwritten",
         shape: |plan| {
             with(plan, &[Fault::Rot, Fault::Kill, Fault::Power]);
             plan.fault_every_us = 300_000;
@@ -155,7 +156,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "b02_killed_before_a_meta_page_is_durable",
-        bug: "the next process writes over pages that the last durable meta page needs, and then the power goes",
+        bug: "a restarted process overwrites pages that the last durable meta page needs, then power is lost",
         shape: |plan| {
             with(plan, &[Fault::BadDisk]);
             plan.members = 1;
@@ -172,7 +173,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "b03_power_goes_while_disks_are_full",
-        bug: "a member ends on a full disk, and again at each start",
+        bug: "a member exits on a full disk, and again at every restart",
         shape: |plan| {
             with(plan, &[Fault::FullDisk, Fault::FullDisk, Fault::Power, Fault::Blackout]);
             plan.fault_every_us = 500_000;
@@ -186,7 +187,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "r08_leaders_fail_before_they_commit",
-        bug: "the Raft paper's figure 8: entries of older terms are committed by counting",
+        bug: "Raft paper, figure 8: entries of older terms are committed by counting replicas",
         shape: |plan| {
             with(plan, &[Fault::Kill, Fault::Isolate, Fault::Isolate]);
             plan.members = 5;
@@ -204,7 +205,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "r09_old_answers_reach_a_leader_that_is_cut_off",
-        bug: "an answer to an older read confirms a newer one, which misses what the next leader wrote",
+        bug: "a heartbeat response for an older read confirms a newer read, which misses the next leader's writes",
         shape: |plan| {
             with(plan, &[Fault::Isolate]);
             plan.members = 3;
@@ -229,7 +230,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t09_one_member_loses_power",
-        bug: "a reply left before the log was synced",
+        bug: "a response was sent before the WAL was synced",
         shape: |plan| {
             with(plan, &[Fault::Power, Fault::BadDisk]);
             plan.members = 1;
@@ -239,11 +240,11 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t10_all_members_lose_power_at_once",
-        bug: "Jepsen: committed writes lost with what was not synced",
+        bug: "Jepsen: committed writes were lost along with unsynced data",
         shape: |plan| {
             with(plan, &[Fault::Blackout]);
             plan.members = 5;
-            // There is time to elect a leader, and then all logs are always being written.
+            // Leave enough time between faults to elect a leader, and slow down syncs so that every WAL always has unsynced entries.
             plan.fault_every_us = 5_000_000;
             plan.fault_lasts_us = 500_000;
             plan.sync_us = (30_000, 60_000);
@@ -253,7 +254,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t11_logs_are_torn_and_rot",
-        bug: "renames of segments, lengths, torn records",
+        bug: "WAL recovery mishandled segment renames, record lengths and torn records",
         shape: |plan| {
             with(plan, &[Fault::Power, Fault::Power, Fault::BadDisk, Fault::Rot]);
             plan.fault_lasts_us = 500_000;
@@ -264,7 +265,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t12_killed_while_compacting",
-        bug: "the revision went down: the newest ones were tombstones, already deleted",
+        bug: "the revision decreased because the latest revisions were tombstones that compaction had deleted",
         shape: |plan| {
             with(plan, &[Fault::Kill, Fault::Power]);
             plan.fault_every_us = 300_000;
@@ -293,7 +294,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t15_progress_while_watchers_are_behind",
-        bug: "progress came before its events, and not at all to idle watchers",
+        bug: "progress notifications preceded their events, and were never sent to idle watchers",
         shape: |plan| {
             bare(plan);
             (plan.streams, plan.outbox) = (4, 1);
@@ -302,7 +303,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t16_watchers_at_a_member_that_gets_a_database",
-        bug: "a restore set watchers back: they saw the past again",
+        bug: "restoring a database snapshot rewound watchers, which received old events again",
         shape: |plan| {
             falling_behind(plan);
             plan.streams = 4;
@@ -311,7 +312,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t17_watchers_come_go_and_fall_behind",
-        bug: "the hub's bookkeeping: watchers were cancelled twice, or forgotten",
+        bug: "watchers were canceled twice or lost",
         shape: |plan| {
             with(plan, &[Fault::Kill]);
             (plan.streams, plan.roam, plan.outbox) = (8, true, 10);
@@ -329,7 +330,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t19_reads_while_leaders_stand_still_and_change",
-        bug: "stale linearizable reads: a read-index answer raced a change of leaders",
+        bug: "stale linearizable reads: a ReadIndex response raced with a leader change",
         shape: |plan| {
             with(plan, &[Fault::Pause, Fault::OneWay]);
             plan.move_leader = true;
@@ -352,7 +353,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t21_members_come_go_and_crash",
-        bug: "promotions were lost by crashes and snapshots; two stores of members differed",
+        bug: "promotions were lost in crashes and snapshots; the two membership stores diverged",
         shape: |plan| {
             with(plan, &[Fault::Kill, Fault::Power, Fault::Isolate]);
             (plan.reconfigure, plan.readdress) = (true, true);
@@ -365,7 +366,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t22_messages_come_to_the_wrong_member",
-        bug: "a member took what was meant for the one whose address it has",
+        bug: "a member accepted messages meant for the previous owner of its address",
         shape: |plan| {
             with(plan, &[Fault::Isolate, Fault::Kill]);
             plan.astray = 100;
@@ -374,7 +375,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t23_two_databases_one_after_the_other",
-        bug: "the first one's file was deleted before it was used",
+        bug: "the first of two database snapshot files was deleted before it was installed",
         shape: |plan| {
             falling_behind(plan);
             plan.fault_lasts_us = 600_000;
@@ -384,7 +385,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t24_reads_right_after_deletions",
-        bug: "deletions were not seen before the next commit of the page store",
+        bug: "deletions were not visible until the next backend commit",
         shape: |plan| {
             bare(plan);
             plan.checkpoint_ms = 5_000;
@@ -394,7 +395,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t25_alarms_and_power_cycles",
-        bug: "an alarm kept reads away, and a member from starting",
+        bug: "an alarm blocked reads and prevented a member from starting",
         shape: |plan| {
             with(plan, &[Fault::Power, Fault::Kill]);
             plan.quota = 150_000;
@@ -404,7 +405,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t25_requests_while_data_are_said_to_be_corrupt",
-        bug: "an alarm kept reads away, and a member from starting",
+        bug: "an alarm blocked reads and prevented a member from starting",
         shape: |plan| {
             with(plan, &[Fault::Power, Fault::Kill]);
             plan.corrupt = true;
@@ -414,7 +415,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t26_one_member_holds_something_else",
-        bug: "the corruption check passed where it could not compare",
+        bug: "the corruption check passed when the hashes were not comparable",
         shape: |plan| {
             with(plan, &[Fault::Kill]);
         },
@@ -422,7 +423,7 @@ pub const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "t27_hashes_across_compactions_and_databases",
-        bug: "HashKV differed between members that hold the same",
+        bug: "HashKV differed between members with identical data",
         shape: |plan| {
             falling_behind(plan);
             (plan.asks, plan.compaction_batch) = (2000, 1);

@@ -1,4 +1,4 @@
-//! Peace: everything is mended, and the cluster must converge, serve, and have lost nothing.
+//! The liveness phase: all faults end, and the cluster must converge, serve requests, and have lost no data.
 
 use super::checks::{corruption, hashes, state};
 use super::clients::What;
@@ -11,30 +11,30 @@ use server::Request;
 use std::collections::BTreeMap;
 
 const SECOND_US: u64 = 1_000_000;
-/// The longest leases of worlds in which some may run out and others not.
+/// Maximum lease TTL, in seconds, in plans where only some leases expire during the run.
 const MINUTE_S: u64 = 60;
-/// Of leases that members are asked for in peace.
+/// TTL of the leases granted by liveness probes, in seconds.
 const PROBE_TTL_S: i64 = 5000;
-/// Within this the cluster must be itself again.
+/// Time within which the cluster must converge after faults end.
 const PATIENCE_US: u64 = 90 * SECOND_US;
-/// Within this a member whose disk was full takes writes again.
+/// Time within which a member must accept writes again after its full disk is freed.
 const ROOM_AGAIN_US: u64 = 10 * SECOND_US;
-/// Older revisions at which members' hashes are compared.
+/// Number of past revisions at which members' hashes are checked.
 const OLD_HASHES: u64 = 3;
-/// Longest chaos; the clients may have had enough before.
+/// Maximum duration of the fault phase. It ends earlier once all planned requests have been sent.
 const CHAOS_US: u64 = 120 * SECOND_US;
 
-/// What members are asked for in peace: that they serve is seen by their answers.
+/// Progress of the probe requests that verify that every voter serves clients in the liveness phase.
 #[derive(Debug, Default)]
 pub(super) struct Probes {
-    /// Those that were answered: the first one grants leases, the second one renews one, writes and reads, the third one puts.
+    /// Number of completed rounds. The first grants leases; the second renews a lease, writes and reads; the third puts a key.
     round: usize,
-    /// Writes, reads and renewals there have to be in all, when the present round is answered.
+    /// Total counts of writes, reads and renewals at which the current round is complete.
     wanted: Option<[u64; 3]>,
 }
 
 impl World {
-    /// The whole life: chaos, peace, a last blackout, peace again.
+    /// Runs the whole simulation: the fault phase, a liveness phase, a cluster-wide power loss, and a second liveness phase.
     pub(super) fn live(mut self) -> Result<Report, String> {
         let asks = self.plan.asks;
         while self.report.asked < asks && self.queue.now_us() < CHAOS_US {
@@ -80,7 +80,7 @@ impl World {
         self.peace = true;
         self.peace_since_us = now_us;
         self.probes = Probes::default();
-        self.say(|| "peace".into());
+        self.say(|| "liveness phase begins".into());
         self.net.heal(now_us);
         for node in self.nodes.values_mut() {
             node.disk.inject(disk::Fault::Heal);
@@ -90,12 +90,12 @@ impl World {
         ids.iter().for_each(|id| self.plan_wake(*id, now_us));
         let expired = self.clocks.expired;
         self.converge(now_us + PATIENCE_US)?;
-        // Those that ended in peace: any that had not would be found now.
+        // Count the leases that expired in this phase. `check_all` reports any that should have expired but did not.
         self.report.leases_judged += self.clocks.expired - expired;
         self.check_all()
     }
 
-    /// Until every member has answered a write and a read, and all are at the same entry.
+    /// Runs until every voter has served a write and a read and all members have applied the same index. Fails after `until_us`.
     fn converge(&mut self, until_us: u64) -> Result<(), String> {
         let begin_us = self.queue.now_us();
         loop {
@@ -103,7 +103,7 @@ impl World {
             self.run_until(next)?;
             self.reconcile()?;
             let probed = self.calls.is_empty() && self.probe_all()?;
-            // Leases that ran out meanwhile are gone, too.
+            // Run for at least 20 seconds, so that expired leases are revoked.
             let long = self.queue.now_us() > begin_us + 20 * SECOND_US;
             if long && probed && self.is_level() && self.drain_streams()? {
                 return Ok(());
@@ -114,14 +114,14 @@ impl World {
         }
     }
 
-    /// Asks every member for each kind of thing, again until all have answered; true when they have.
+    /// Sends the current round of probes to every voter, repeating a round until all respond. Returns true once all rounds are complete.
     fn probe_all(&mut self) -> Result<bool, String> {
         let voters: Vec<u64> = self.members.1.iter().filter(|m| !m.is_learner).map(|m| m.id).collect();
         let answered = [self.report.acknowledged, self.report.reads, self.report.renewed];
         if let Some(wanted) = self.probes.wanted {
             self.probes.round += usize::from(answered.iter().zip(wanted).all(|(n, wanted)| *n >= wanted));
         }
-        // There is none where there was no space for one.
+        // There may be no lease if the grants failed for lack of space.
         let lease = self.history.newest().long_lease(MINUTE_S as i64);
         let each = match self.probes.round {
             0 => [0; 3],
@@ -143,7 +143,7 @@ impl World {
         Ok(false)
     }
 
-    /// Whether disks are full, or were until a moment ago: members look again at each tick, and when a checkpoint is due.
+    /// Returns whether members may still consider their disks full. They recheck free space only at each tick and when a flush is due.
     pub(super) fn may_lack_room(&self) -> bool {
         let was_full = !self.peace || self.queue.now_us() < self.peace_since_us + ROOM_AGAIN_US;
         was_full && self.plan.faults.contains(&Fault::FullDisk)
@@ -154,15 +154,15 @@ impl World {
             let op = crate::ops::Op::Grant { id: 0, ttl: PROBE_TTL_S };
             return self.call(id, What::Write(op.clone()), op.request());
         }
-        // What there has to be room for, unless a quota may be exhausted.
+        // A put needs space, so it must succeed only if neither a quota nor an alarm can reject it.
         if self.probes.round == 2 && self.plan.quota == 0 && !self.plan.corrupt {
-            // Its own words: what another member was refused is not to come.
+            // Use a unique value, so that this put is not mistaken for one that another member rejected.
             let value = format!("{id:x} has room at {}", self.queue.now_us());
             let request = pb::PutRequest { key: "probe".into(), value: value.into(), ..Default::default() };
             let op = crate::ops::Op::Put(request);
             return self.call(id, What::Write(op.clone()), op.request());
         }
-        // A deletion of nothing: it goes through the log whatever alarm stands.
+        // Use a delete as the write probe, because it goes through the raft log even while an alarm is active.
         let request = pb::DeleteRangeRequest { key: "probe".into(), ..Default::default() };
         let op = crate::ops::Op::Delete(request);
         self.call(id, What::Write(op.clone()), op.request())?;
@@ -177,7 +177,7 @@ impl World {
         }
     }
 
-    /// Whether every member is where the first of them ever came: nothing that anybody was told of is gone.
+    /// Returns whether no request is pending and every member has applied the whole history, so that no acknowledged write is lost.
     fn is_level(&self) -> bool {
         let last = self.history.last_index();
         let up = |id: u64| {
@@ -202,12 +202,12 @@ impl World {
         let waiting: Vec<_> = self.calls.values().take(2).collect();
         let members = &self.members;
         format!(
-            "there is no peace: {states:?}; last entry {}; waiting: {waiting:?}; members {members:?}",
+            "cluster did not converge: {states:?}; last entry {}; pending: {waiting:?}; members {members:?}",
             self.history.last_index()
         )
     }
 
-    /// Watchers get what they are owed. True when all is quiet.
+    /// Delivers outstanding events to all watchers. Returns true if all watch streams are idle.
     fn drain_streams(&mut self) -> Result<bool, String> {
         let (now_us, model) = (self.queue.now_us(), self.history.newest().clone());
         let mut quiet = true;
@@ -248,17 +248,17 @@ impl World {
         self.check_leases()
     }
 
-    /// All whose time has passed since peace began are gone.
+    /// Checks that every lease whose TTL has elapsed during the liveness phase has been revoked.
     fn check_leases(&self) -> Result<(), String> {
-        // A member may come up, and lead, long after peace began: what leases have left counts anew then.
+        // A member may start and become leader late in the liveness phase, which restarts all lease timers.
         let quiet_us = self.led_since_us.max(self.peace_since_us);
         match self.clocks.overdue(quiet_us, self.queue.now_us()) {
-            Some(id) => Err(format!("lease {id} lives on")),
+            Some(id) => Err(format!("lease {id} should have expired")),
             None => Ok(()),
         }
     }
 
-    /// Now and then peace goes on until leases of a minute are over, too.
+    /// In some runs, extends the liveness phase until one-minute leases must have expired, and checks that they did.
     fn outlast_leases(&mut self) -> Result<(), String> {
         if self.plan.ttl.1 != MINUTE_S || !self.rng.one_in(4) {
             return Ok(());
@@ -269,7 +269,7 @@ impl World {
         self.check_leases()
     }
 
-    /// Some that are behind the last compaction, at which all members can be asked for their hashes.
+    /// Returns a few random revisions after the last compaction, at which every member can compute HashKV.
     fn draw_revisions(&mut self, model: &Model) -> Vec<i64> {
         let first = model.compacted.max(0) + 1;
         let n = (model.revision - first).max(0) as u64;

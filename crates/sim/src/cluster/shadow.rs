@@ -1,4 +1,4 @@
-//! What a member's log holds, as its disk was told: which entries, and how far they are durable.
+//! An independent record of the entries written to a member's WAL, and of which ones are durable.
 
 use api::raft::{Entry, Message};
 use server::LogTask;
@@ -7,25 +7,25 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub struct Shadow {
     entries: BTreeMap<u64, Entry>,
-    /// A snapshot stands for everything up to here.
+    /// Last index covered by a raft snapshot.
     base: u64,
     last: u64,
-    /// Everything up to here survives whatever happens.
+    /// Last index that must survive any crash.
     synced: u64,
-    /// The term, and who has its vote; and what of it is durable.
+    /// The latest `(term, vote)` written. `synced_ballot` is the latest durable one.
     ballot: (u64, u64),
     synced_ballot: (u64, u64),
 }
 
 impl Shadow {
-    /// What a member found in its log when it came up.
+    /// Creates the record from the WAL contents that a member recovered at startup.
     pub fn found(base: u64, entries: Vec<Entry>, ballot: (u64, u64)) -> Shadow {
         let last = entries.last().map_or(base, |e| e.index);
         let entries = entries.into_iter().map(|e| (e.index, e)).collect();
         Shadow { entries, base, last, synced: last, ballot, synced_ballot: ballot }
     }
 
-    /// The log's writer is about to take the task; what it syncs is for [`Shadow::sync`] to say, afterwards.
+    /// Records a task that is about to be passed to the WAL writer. Its data counts as durable only after [`ShadowWal::sync`].
     pub fn take(&mut self, task: &LogTask) {
         if let LogTask::Append(message) = task {
             self.append(message);
@@ -52,12 +52,12 @@ impl Shadow {
         (self.synced, self.synced_ballot) = (self.last, self.ballot);
     }
 
-    /// Everything up to here is a snapshot's.
+    /// Returns the last index covered by a raft snapshot.
     pub fn base(&self) -> u64 {
         self.base
     }
 
-    /// The term that is durable, and for whom the vote in it.
+    /// Returns the durable `(term, vote)`.
     pub fn synced_ballot(&self) -> (u64, u64) {
         self.synced_ballot
     }
@@ -74,24 +74,24 @@ impl Shadow {
         self.entries.get(&index)
     }
 
-    /// Whether the entry, or a snapshot that stands for it, is durable.
+    /// Returns whether the entry, or a raft snapshot that covers it, is durable.
     pub fn holds(&self, index: u64, term: u64) -> bool {
         let is_there = || index <= self.base || self.entries.get(&index).is_some_and(|e| e.term == term);
         index <= self.synced && is_there()
     }
 
-    /// What was durable must be there when the member comes back.
+    /// Checks that everything durable before a crash is in `found`, the WAL recovered after it.
     ///
     /// # Errors
-    /// It is not.
+    /// Fails if a durable entry, term or vote was lost or changed.
     pub fn survives_in(&self, found: &Shadow) -> Result<(), String> {
         if found.last < self.synced {
-            return Err(format!("the log was durable up to {}, it comes back up to {}", self.synced, found.last));
+            return Err(format!("the WAL was durable up to index {}, but was recovered only up to {}", self.synced, found.last));
         }
         let ((term, vote), (found_term, found_vote)) = (self.synced_ballot, found.ballot);
         if found_term < term || found_term == term && vote != 0 && found_vote != vote {
             return Err(format!(
-                "durable were term and vote {:?}, they come back as {:?}",
+                "durable term and vote {:?} were recovered as {:?}",
                 self.synced_ballot, found.ballot
             ));
         }
@@ -99,7 +99,7 @@ impl Shadow {
             match found.entries.get(index) {
                 Some(other) if other == entry => {}
                 None if *index <= found.base => {}
-                other => return Err(format!("durable was {entry:?}, it comes back as {other:?}")),
+                other => return Err(format!("durable entry {entry:?} was recovered as {other:?}")),
             }
         }
         Ok(())

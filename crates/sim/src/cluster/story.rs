@@ -1,7 +1,6 @@
-//! The shortest story: when a seed fails, its world is made simpler and its life shorter for as long as the same check fails.
+//! Shrinks a failing seed to a small reproducer, by simplifying its plan as long as the same check still fails.
 //!
-//! Any change makes a seed another life. So a simpler world is tried with a few lives: with the seed that failed first, then
-//! with others. What is found is a world of the first seed, bent, and a life in it, and is written as one line that runs again.
+//! Any change to the plan alters all later random choices, so each simplification is tried with the failing run seed and then with a few others. The result consists of the plan seed, a run seed and a list of overrides. It is printed as one line that `--story` replays.
 
 use super::plan::{FAULTS, Fault, Plan};
 use super::{SCENARIOS, Scenario, Tail, Trace, run_traced};
@@ -9,21 +8,21 @@ use crate::rng::Rng;
 use std::cell::RefCell;
 use std::rc::Rc;
 
-/// Lives that a simpler world is tried with.
+/// Number of run seeds to try for each simplification.
 const LIVES: u64 = 4;
 
-/// One way in which a world is simpler than the seed drew it, or a scenario's.
+/// A change to a generated plan: either a simplification or a scenario's settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Bend {
     Scenario(&'static str),
     Asks(u64),
     Members(u64),
     Without(Fault),
-    /// What its name says; see [`PLAIN`].
+    /// A named entry of [`SIMPLIFICATIONS`].
     Plain(&'static str),
 }
 
-/// A change of a plan, by its name.
+/// The name of a simplification and the function that applies it to a plan.
 type Plainer = (&'static str, fn(&mut Plan));
 
 const PLAIN: [Plainer; 17] = [
@@ -71,13 +70,13 @@ impl Bend {
         }
         if let Some(fault) = text.strip_prefix("without=") {
             let known = FAULTS.into_iter().find(|known| format!("{known:?}") == fault);
-            return known.map(Bend::Without).ok_or(format!("there is no fault {fault}"));
+            return known.map(Bend::Without).ok_or(format!("unknown fault {fault}"));
         }
         if let Some(scenario) = SCENARIOS.iter().find(|scenario| scenario.name == text) {
             return Ok(Bend::Scenario(scenario.name));
         }
         let known = PLAIN.iter().find(|(name, _)| *name == text);
-        known.map(|(name, _)| Bend::Plain(name)).ok_or(format!("{text} is no part of a story"))
+        known.map(|(name, _)| Bend::Plain(name)).ok_or(format!("unknown override {text} in --story"))
     }
 }
 
@@ -92,7 +91,7 @@ impl std::fmt::Display for Bend {
     }
 }
 
-/// A world and a life in it. As text: `SEED LIFE BEND…`.
+/// A reproducible cluster run, written as `PLAN_SEED RUN_SEED OVERRIDE...`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Story {
     seed: u64,
@@ -106,7 +105,7 @@ impl std::str::FromStr for Story {
     fn from_str(text: &str) -> Result<Story, String> {
         let mut words = text.split_whitespace();
         let mut number = |what: &str| {
-            let word = words.next().ok_or(format!("a story begins with {what}"))?;
+            let word = words.next().ok_or(format!("--story must begin with {what}"))?;
             word.parse().map_err(|e| format!("{word}: {e}"))
         };
         let (seed, life) = (number("its seed")?, number("its seed and its life")?);
@@ -121,7 +120,7 @@ impl std::fmt::Display for Story {
     }
 }
 
-/// How a story went.
+/// The error and trace of a failed run.
 struct Told {
     why: String,
     said: u64,
@@ -130,32 +129,32 @@ struct Told {
 }
 
 impl Story {
-    /// A seed as it is.
+    /// Returns the reproducer for `seed`, without overrides.
     pub fn of(seed: u64) -> Story {
         Story { seed, life: seed, bends: Vec::new() }
     }
 
-    /// A scenario's seed.
+    /// Returns the reproducer for running `scenario` with `seed`.
     pub fn of_scenario(scenario: &Scenario, seed: u64) -> Story {
         Story { bends: vec![Bend::Scenario(scenario.name)], ..Story::of(seed) }
     }
 
-    /// The world as this story has it.
+    /// Returns the seed's plan with the overrides applied.
     fn plan(&self) -> Plan {
         let mut plan = Plan::draw(&mut Rng::new(self.seed ^ super::world::SALT));
         self.bends.iter().for_each(|bend| bend.apply(&mut plan));
         plan
     }
 
-    /// Runs it, and prints what happens if that is wanted.
+    /// Runs the reproducer, printing every event if `verbose` is set.
     ///
     /// # Errors
-    /// What went wrong, for people.
+    /// Returns a description of the failed check.
     pub fn run(&self, verbose: bool) -> Result<super::Report, String> {
         run_traced(self.life, Trace::new(verbose, Rc::default()), |plan| *plan = self.plan())
     }
 
-    /// Runs it; keeps the last lines. `None`: nothing went wrong.
+    /// Runs the reproducer and returns its failure with the last `keep` trace lines, or `None` if it passes.
     fn tell(&self, keep: usize) -> Option<Told> {
         let tail = Rc::new(RefCell::new(Tail { keep, ..Tail::default() }));
         let why = run_traced(self.life, Trace::new(false, tail.clone()), |plan| *plan = self.plan()).err()?;
@@ -164,20 +163,21 @@ impl Story {
     }
 }
 
-/// What was found.
+/// The result of shrinking a failing run.
 #[derive(Debug)]
 pub struct Shortened {
     pub story: Story,
-    /// What goes wrong in it.
+    /// The error with which the reproducer fails.
     pub why: String,
-    /// Lines of the seed's own story, and of this one; and how long both last, simulated.
+    /// Number of trace lines before and after shrinking.
     pub lines: (u64, u64),
+    /// Simulated duration before and after shrinking, in microseconds.
     pub us: (u64, u64),
-    /// The end of it.
+    /// The last lines of the reproducer's trace.
     pub last: Vec<String>,
 }
 
-/// Looks for a shorter story, until `enough` says that it has looked for long enough. `None` when this one does not fail.
+/// Searches for a smaller reproducer until no simplification helps or `should_stop` returns true. Returns `None` if `repro` does not fail.
 pub fn shorten(story: Story, keep: usize, mut enough: impl FnMut() -> bool) -> Option<Shortened> {
     let mut best = story;
     let first = best.tell(0)?;
@@ -213,12 +213,12 @@ fn end(story: Story, keep: usize, first: &Told) -> Option<Shortened> {
     })
 }
 
-/// The life that is known to fail, then others.
+/// Returns the run seeds to try, starting with `first`, which is known to fail.
 fn lives(first: u64) -> impl Iterator<Item = u64> {
     (0..LIVES).map(move |n| first.wrapping_add(n * 1_000_003))
 }
 
-/// The story with one more bend; a number takes the place of the one before.
+/// Returns `repro` with one more override. A numeric override replaces an earlier one of the same kind.
 fn bent(story: &Story, bend: &Bend) -> Story {
     let kind = std::mem::discriminant(bend);
     let replaced = matches!(bend, Bend::Asks(_) | Bend::Members(_));
@@ -228,7 +228,7 @@ fn bent(story: &Story, bend: &Bend) -> Story {
     Story { bends, ..story.clone() }
 }
 
-/// What would make the world simpler, the most promising first.
+/// Returns the overrides that could simplify `plan`, most promising first.
 fn candidates(plan: &Plan, bends: &[Bend]) -> Vec<Bend> {
     let asks = [plan.asks / 8, plan.asks / 2, plan.asks * 3 / 4].into_iter().filter(|n| *n > 0).map(Bend::Asks);
     let members = [1, 3].into_iter().filter(|n| *n < plan.members).map(Bend::Members);
@@ -237,7 +237,7 @@ fn candidates(plan: &Plan, bends: &[Bend]) -> Vec<Bend> {
     asks.chain(members).chain(faults).chain(plain).filter(|bend| !bends.contains(bend)).collect()
 }
 
-/// Which check an error is of: its words without what differs from life to life.
+/// Identifies the check that produced `error` by its first five words, skipping words with digits because they vary between runs.
 fn check_of(why: &str) -> String {
     let differs = |word: &&str| word.contains(|c: char| c.is_ascii_digit());
     let words = why.split_whitespace().filter(|word| !differs(word));
@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn a_seed_as_it_is_is_its_own_story() {
         assert_eq!(Story::of(7).run(false), super::super::run(7, false));
-        assert!(shorten(Story::of(7), 0, || false).is_none(), "it does not fail");
+        assert!(shorten(Story::of(7), 0, || false).is_none(), "a passing seed cannot be shrunk");
     }
 
     #[test]

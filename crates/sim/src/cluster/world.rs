@@ -1,4 +1,4 @@
-//! The event loop: turns, syncs, messages, and what comes out of them.
+//! The cluster simulation's event loop, which runs member steps, disk syncs and message delivery.
 
 use super::checks::leases::Clocks;
 use super::checks::{index, raft::Terms, read_index::Confirmations, state, writes::is_ambiguous};
@@ -23,80 +23,79 @@ use std::path::Path;
 use std::sync::Arc;
 use store::Applied;
 
-/// What happens; `life` says of which process.
+/// A scheduled event. Events for a process start with its member ID and incarnation, and are ignored if that process has exited.
 #[derive(Debug)]
 pub enum Event {
-    /// The core looks what came.
+    /// The member's core runs a step to handle its inputs.
     Wake(u64, u64),
-    /// A turn is over.
+    /// A step ends, and its effects become visible.
     Over(u64, u64, Box<Effects>),
-    /// The log's writer has synced.
+    /// The WAL writer completes a sync.
     Synced(u64, u64),
-    /// The checkpointer writes; what it wrote is durable.
+    /// The flush thread runs its pending backend job.
     Checkpoint(u64, u64),
+    /// A backend job completes, and the member is notified.
     Written(u64, u64, Box<CheckpointDone>),
-    /// A user's snapshot goes on.
+    /// The next chunk of a database snapshot is sent to a client.
     Piece(u64, u64),
-    /// A slow reader has the answer of this call.
+    /// A delayed read completes. The third field is the call ID.
     Read(u64, u64, u64),
     Arrive(u64, Box<Packet>),
-    /// The machine is switched on; its disk lost what the crash says.
+    /// A machine boots. The `Crash` mode determines which unsynced data was lost.
     Restart(u64, Crash),
-    /// Watch streams and their clients do something.
+    /// The watch hub or one of its clients performs a random action.
     Watch(u64, u64),
-    /// A member asks the leader on its client's behalf, again; and gives up waiting for the answer.
+    /// A member retries forwarding a request to the leader. The fields are the call ID and the attempt number.
     AskLeader(u64, u64),
     GiveUp(u64),
-    /// A client asks.
+    /// A client sends a random request.
     Ask,
-    /// An operator goes on with putting another member into the place of one whose data rotted.
+    /// The operator takes the next step in replacing a corrupted member.
     Replace(u64),
     /// The process of a removed member exits.
     Exit(u64),
-    /// An operator changes the cluster.
+    /// The operator requests a membership change.
     Operate,
-    /// Something breaks; something mends.
+    /// A random fault is injected.
     Fault,
     Mend,
-    /// A disk has room again.
+    /// A full-disk fault ends.
     Room(u64),
 }
 
-/// What travels between members.
+/// A message in flight to a member.
 #[derive(Debug)]
 pub enum Packet {
-    /// When it was sent comes with it: streams break.
+    /// A raft message and its send time, which determines whether a broken stream drops it.
     Raft(Message, u64),
-    /// A snapshot and its database.
+    /// A raft snapshot message and the contents of its database snapshot.
     Image(Message, Vec<u8>),
-    /// For the leader, which alone can answer.
+    /// A forwarded request that only the leader can serve.
     Ask(Ticket, Request),
     Answer {
         life: u64,
         id: u64,
         result: Outcome,
     },
-    /// Of the member's own transport.
+    /// A notification from the member's own transport, for the given incarnation (0 for any).
     Own(u64, Input),
 }
 
-/// How long a member waits for the leader's answer to its client, in all and each time it asks, and the pause between two
-/// times (`crates/etcd/src/driver/forward.rs`).
+/// Total timeout for forwarding a request to the leader. This and the next two constants mirror `crates/etcd/src/driver/forward.rs`.
 const FORWARD_US: u64 = 7_000_000;
 const ATTEMPT_US: u64 = 2_000_000;
 const PACE_US: u64 = 50_000;
 
-/// A turn and what goes before it take no longer than this.
+/// Upper bound on the duration of a member's step, including the wait before it starts.
 pub(super) const WAITED_US: u64 = 50_000;
 
-/// Seeds of clusters are others than those of one member.
+/// Mixed into cluster seeds, so that they yield different random numbers than single-member seeds.
 pub(super) const SALT: u64 = 0x636c_7573_7465_7273;
 
-/// Messages that may wait for a member's core.
+/// Maximum number of inputs queued for a member's core. Further raft messages are dropped.
 const INBOX_MAX: usize = 4096;
 
-/// Events of one life, some fifty times those of the usual one. Members that answer one another for ever, over links that double
-/// messages, would otherwise keep the simulator from telling of them.
+/// Maximum number of events in a run, about 50 times the typical count. Without it, an endless message exchange over duplicating links would hang the simulator instead of being reported.
 const EVENTS_MAX: u64 = 3_000_000;
 
 pub struct World {
@@ -105,24 +104,24 @@ pub struct World {
     pub(super) queue: Queue<Event>,
     pub(super) net: Net,
     pub(super) nodes: BTreeMap<u64, Node>,
-    /// Members that were removed, and are gone.
+    /// Members that have been removed and shut down.
     pub(super) retired: BTreeSet<u64>,
     /// Members that have applied their own removal. They run until their [`Event::Exit`].
     pub(super) exiting: BTreeSet<u64>,
-    /// Members at the last entry.
+    /// The highest published index and the member list at that index.
     pub(super) members: (u64, Vec<pb::Member>),
     pub(super) history: History,
     pub(super) terms: Terms,
     pub(super) confirmations: Confirmations,
-    /// When a leader was elected last, or a member came up: leases may have been counted anew then.
+    /// Time of the last leader election or member start, either of which may have restarted lease timers.
     pub(super) led_since_us: u64,
     pub(super) clocks: Clocks,
     pub(super) calls: BTreeMap<u64, Asked>,
     pub(super) next_call: u64,
-    /// The last entry that any client was told of.
+    /// Highest log index that any client has observed.
     pub(super) told: u64,
     pub(super) probes: Probes,
-    /// No more faults, and since when.
+    /// Whether the liveness phase has begun, in which no faults are injected.
     pub(super) peace: bool,
     pub(super) peace_since_us: u64,
     pub(super) report: Report,
@@ -163,12 +162,11 @@ impl World {
         world
     }
 
-    /// The founders, switched on one after another.
+    /// Creates the initial members and schedules their staggered starts.
     fn found(&mut self) {
         let plan = self.plan.clone();
         self.say(|| format!("{plan:?}"));
-        // Ids as odd as real ones: neither small nor in order.
-        // Addresses are made of them, and a second founder at one address would be no member (seed 9545).
+        // Use large, unordered IDs like real ones. Peer URLs derive from the IDs and must be unique, because a member with a duplicate URL would be rejected (found by seed 9545).
         let mut urls = BTreeSet::new();
         let ids = std::iter::repeat_with(|| self.rng.draw() | 1).filter(|id| urls.insert(peer_url(*id)));
         let ids: Vec<u64> = ids.take(plan.members as usize).collect();
@@ -194,12 +192,12 @@ impl World {
         self.trace.say(self.queue.now_us(), what);
     }
 
-    /// Everything up to that moment.
+    /// Handles all events due by `until_us`.
     pub(super) fn run_until(&mut self, until_us: u64) -> Result<(), String> {
         while let Some(event) = self.queue.pop_until(until_us) {
             self.report.events += 1;
             if self.report.events > EVENTS_MAX {
-                return Err(format!("there is no end: after {EVENTS_MAX} events comes {event:?}"));
+                return Err(format!("possible livelock: exceeded {EVENTS_MAX} events; the next is {event:?}"));
             }
             self.happen(event)?;
         }
@@ -260,7 +258,7 @@ impl World {
             }
             Event::Mend => {
                 self.net.mend(now_us);
-                self.say(|| "links are mended".into());
+                self.say(|| "partitioned links restored".into());
                 Ok(())
             }
         }
@@ -272,10 +270,10 @@ impl World {
 
     pub(super) fn visible(&self, id: u64) -> Result<Arc<Applied>, String> {
         let process = self.nodes.get(&id).and_then(|node| node.process.as_ref());
-        process.map(|process| process.visible.clone()).ok_or(format!("{id:x} does not run"))
+        process.map(|process| process.visible.clone()).ok_or(format!("{id:x} is not running"))
     }
 
-    /// Puts something into the member's inbox.
+    /// Queues an input for the member and wakes its core. Does nothing if the member is down.
     pub(super) fn hear(&mut self, id: u64, input: Input) {
         let now_us = self.queue.now_us();
         let Some(process) = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()) else { return };
@@ -283,7 +281,7 @@ impl World {
         self.plan_wake(id, now_us);
     }
 
-    /// The core will look again then, if not before.
+    /// Schedules a step of the member's core at `at_us`, unless it is busy or an earlier step is scheduled.
     pub(super) fn plan_wake(&mut self, id: u64, at_us: u64) {
         let now_us = self.queue.now_us();
         let Some(node) = self.nodes.get_mut(&id) else { return };
@@ -298,10 +296,10 @@ impl World {
     fn wake(&mut self, id: u64) -> Result<(), String> {
         let now_us = self.queue.now_us();
         let active = self.active(id);
-        let node = self.nodes.get_mut(&id).expect("it lives");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
         let (now_ms, life, paused_us) = (node.clock_ms(now_us), node.life, node.paused_until_us);
         let crashed = node.disk.crashed();
-        let process = node.process.as_mut().expect("it lives");
+        let process = node.process.as_mut().expect("the member is running");
         if process.busy || process.wake_us != Some(now_us) {
             return Ok(());
         }
@@ -311,7 +309,7 @@ impl World {
             return Ok(());
         }
         if crashed {
-            return self.died(id, &Fatal::new("the power is gone"));
+            return self.died(id, &Fatal::new("simulated power loss"));
         }
         match process.turn(now_ms, active) {
             Ok(effects) => {
@@ -325,7 +323,7 @@ impl World {
         }
     }
 
-    /// Since when the member is connected to each peer, on its own clock.
+    /// Returns the time since which the member has been connected to each peer, on the member's clock.
     fn active(&self, id: u64) -> BTreeMap<u64, u64> {
         let own = &self.nodes[&id];
         let started = |node: &Node| node.process.as_ref().map(|process| process.started_us);
@@ -337,11 +335,11 @@ impl World {
         peers.filter_map(|peer| Some((peer.id, own.clock_ms(since(peer)?)))).collect()
     }
 
-    /// The turn's effects become visible.
+    /// Checks the effects of a completed step and makes them visible.
     pub(super) fn over(&mut self, id: u64, effects: Effects) -> Result<(), String> {
         let now_us = self.queue.now_us();
         let life = self.nodes[&id].life;
-        let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("it lives");
+        let process = self.nodes.get_mut(&id).and_then(|node| node.process.as_mut()).expect("the member is running");
         process.busy = false;
         process.queued.extend(effects.tasks);
         let term = process.member.raft().basic_status().hard_state.term;
@@ -358,7 +356,7 @@ impl World {
         if self.terms.leaders() > leaders {
             self.led_since_us = now_us;
             self.note_election(id);
-            self.say(|| format!("{id:x}: leads term {term}"));
+            self.say(|| format!("{id:x}: became leader at term {term}"));
         }
         self.write(id)?;
         for output in effects.outputs {
@@ -369,8 +367,8 @@ impl World {
         if !self.lives(id, life) {
             return Ok(());
         }
-        let node = self.nodes.get_mut(&id).expect("it lives");
-        let process = node.process.as_ref().expect("it lives");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let process = node.process.as_ref().expect("the member is running");
         if let Some(streams) = &mut node.streams {
             streams.mend(&process.visible);
         }
@@ -387,8 +385,8 @@ impl World {
         let asleep =
             |node: &&Node| node.id != id && node.leader() == node.id && node.paused_until_us > now_us + lease_us;
         self.report.deposed_asleep += self.nodes.values().filter(asleep).count() as u64;
-        let raft = self.nodes[&id].process.as_ref().expect("it was elected").member.raft();
-        // The last one is its own.
+        let raft = self.nodes[&id].process.as_ref().expect("the new leader is running").member.raft();
+        // Ignore the last entry, which the new leader has just appended.
         self.report.elected_with_more += u64::from(raft.basic_status().hard_state.commit + 1 < raft.last_index());
     }
 
@@ -400,7 +398,7 @@ impl World {
         let Message { index, log_term, commit, ref entries, .. } = message;
         let about = [message.kind as u64, link.0, link.1, message.term, index, log_term, commit, entries.len() as u64];
         self.trace.mix(&about);
-        // A proposal travels on a stream, which doubles nothing.
+        // Proposals are sent on a stream, which never duplicates messages.
         let once = message.kind == MessageType::MsgProp;
         let arrivals = self.net.carry(&mut self.rng, now_us, link, once);
         if arrivals.is_empty() && self.rng.one_in(2) {
@@ -415,7 +413,7 @@ impl World {
         }
     }
 
-    /// A third member gets the message, too, as one that has another's former address.
+    /// Also delivers the message to a third member, as if that member had taken over the recipient's address.
     fn misdeliver(&mut self, message: Message) {
         if let Some(other) = self.nodes.keys().copied().find(|id| ![message.from, message.to].contains(id)) {
             self.report.astray += 1;
@@ -423,7 +421,7 @@ impl World {
         }
     }
 
-    /// Something will come to the member.
+    /// Schedules `packet` to arrive at member `to` after `delay_us`.
     fn post(&mut self, delay_us: u64, to: u64, packet: Packet) {
         self.queue.after(delay_us, Event::Arrive(to, Box::new(packet)));
     }
@@ -437,10 +435,10 @@ impl World {
             Packet::Raft(ref message, sent_us) if self.net.is_lost((message.from, id), sent_us) => {}
             Packet::Raft(..) if process.inbox.len() >= INBOX_MAX => {}
             Packet::Raft(message, _) => self.hear(id, Input::Raft(message)),
-            // Whom the asking member let in.
+            // The forwarding member has already authorized the client.
             Packet::Ask(ticket, request) => self.hear(id, Input::Call(ticket, Who::Member, request)),
             Packet::Own(life, input) if life == 0 || life == node.life => self.hear(id, input),
-            // Who is asked leads no more, or has nothing to say: somebody will.
+            // The recipient is no longer the leader or gave no definite result, so retry.
             Packet::Answer { life, id: call, result: Err(e) } if life == node.life && is_ambiguous(&e) => {
                 let attempt = self.calls.get(&call).map_or(0, |asked| asked.attempt);
                 self.queue.after(PACE_US, Event::AskLeader(call, attempt));
@@ -455,7 +453,7 @@ impl World {
         Ok(())
     }
 
-    /// Nobody is there.
+    /// Handles a packet for a member that is down, possibly notifying the sender.
     fn lost(&mut self, id: u64, packet: Packet) -> Result<(), String> {
         match packet {
             Packet::Raft(message, _) if self.rng.one_in(2) => {
@@ -467,7 +465,7 @@ impl World {
         Ok(())
     }
 
-    /// The transport leaves the database beside the present one, then raft hears of it.
+    /// Saves a received database snapshot next to the current database, then passes the message to raft, as the production transport does.
     fn receive_image(&mut self, id: u64, message: Message, image: &[u8]) -> Result<(), String> {
         let index = message.snapshot.as_ref().map_or(0, |s| s.metadata.index);
         let disk = self.nodes[&id].disk.shared();
@@ -476,18 +474,18 @@ impl World {
             let file = disk.open(&folder.join(image_name(index)), OpenOptions::create())?;
             file.set_len(0)?;
             file.write_at(image, 0)?;
-            // What `rpc`'s transport does, which runs outside.
+            // Mirrors the sync in the `rpc` crate's transport, which the simulator does not run.
             if !failpoint::mutant!("imageSyncSkipped") {
                 file.sync_all()?;
             }
             disk.sync_dir(folder)
         };
         let stored = store();
-        self.say(|| format!("{id:x}: got the database of {index}: {stored:?}"));
+        self.say(|| format!("{id:x}: received database snapshot at index {index}: {stored:?}"));
         self.report_image(&message, stored.is_ok());
         if stored.is_ok() {
             self.report.images += 1;
-            let before = std::mem::replace(&mut self.nodes.get_mut(&id).expect("it stored it").received, true);
+            let before = std::mem::replace(&mut self.nodes.get_mut(&id).expect("the node exists").received, true);
             self.report.images_in_a_row += u64::from(before);
             self.hear(id, Input::Raft(message));
         }
@@ -500,14 +498,14 @@ impl World {
         self.post(delay, from, Packet::Own(0, Input::Snapshot { to, arrived }));
     }
 
-    // ---- the log's writer and the checkpointer ----------------------------------------------------------------
+    // ---- WAL writer and flush thread ----
 
-    /// The log's writer takes what is queued, if it has nothing else to do.
+    /// Passes the queued tasks to the WAL writer if it is idle, and schedules the sync.
     fn write(&mut self, id: u64) -> Result<(), String> {
         let now_us = self.queue.now_us();
-        let node = self.nodes.get_mut(&id).expect("it lives");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
         let life = node.life;
-        let process = node.process.as_mut().expect("it lives");
+        let process = node.process.as_mut().expect("the member is running");
         if process.writing || process.queued.is_empty() {
             return Ok(());
         }
@@ -523,7 +521,7 @@ impl World {
         }
         process.writing = true;
         let (synced, last) = (node.shadow.synced(), node.shadow.last());
-        self.trace.say(now_us, || format!("{id:x}: the log is written up to {last}, durable up to {synced}"));
+        self.trace.say(now_us, || format!("{id:x}: WAL written up to {last}, durable up to {synced}"));
         let (low, high) = self.plan.sync_us;
         let cost = low + self.rng.below(high - low + 1);
         let delay = self.disk_delay(id);
@@ -532,15 +530,15 @@ impl World {
         Ok(())
     }
 
-    /// What a slow disk takes longer this time.
+    /// Returns a random extra latency in microseconds if the member's disk is currently slow, and 0 otherwise.
     fn disk_delay(&mut self, id: u64) -> u64 {
         let (most, until_us) = self.nodes[&id].slow;
         if until_us > self.queue.now_us() { self.rng.below(most) } else { 0 }
     }
 
     fn synced(&mut self, id: u64) -> Result<(), String> {
-        let node = self.nodes.get_mut(&id).expect("it lives");
-        let process = node.process.as_mut().expect("it lives");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let process = node.process.as_mut().expect("the member is running");
         process.writing = false;
         match process.log.sync() {
             Ok(done) => {
@@ -548,7 +546,7 @@ impl World {
                 let received = done.received.as_ref().map(|metadata| metadata.index);
                 node.recorded = node.recorded.max(done.recorded.max(received).unwrap_or(0));
                 let last = node.shadow.last();
-                self.trace.say(self.queue.now_us(), || format!("{id:x}: the log is durable up to {last}"));
+                self.trace.say(self.queue.now_us(), || format!("{id:x}: WAL durable up to {last}"));
                 self.hear(id, Input::Logged(done));
                 self.write(id)
             }
@@ -557,7 +555,7 @@ impl World {
     }
 
     fn checkpoint(&mut self, id: u64) -> Result<(), String> {
-        let node = self.nodes.get_mut(&id).expect("it lives");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
         let life = node.life;
         let Some(job) = node.process.as_mut().and_then(|process| process.job.take()) else { return Ok(()) };
         if let Some((left, lasts_us)) = node.fills_up.take() {
@@ -575,7 +573,7 @@ impl World {
         }
     }
 
-    // ---- what comes out of a turn -----------------------------------------------------------------------------
+    // ---- Handling of member outputs ----
 
     fn deliver(&mut self, id: u64, output: Output<Ticket>) -> Result<(), String> {
         match output {
@@ -588,18 +586,18 @@ impl World {
             Output::Read { .. } => Err("a read was forwarded".into()),
             Output::Published { applied, changes } => {
                 self.publish(id, &applied)?;
-                if let Some(streams) = &mut self.nodes.get_mut(&id).expect("it lives").streams {
+                if let Some(streams) = &mut self.nodes.get_mut(&id).expect("the member is running").streams {
                     streams.publish(&applied, changes);
                 }
                 Ok(())
             }
             Output::Replaced { applied } => {
                 let node = &self.nodes[&id];
-                let before = node.process.as_ref().expect("it lives").visible.auth().revision();
+                let before = node.process.as_ref().expect("the member is running").visible.auth().revision();
                 self.report.installed_users += u64::from(before != applied.auth().revision());
                 self.report.installed_watched += u64::from(node.streams.as_ref().is_some_and(|s| s.watchers() > 0));
                 self.publish(id, &applied)?;
-                if let Some(streams) = &mut self.nodes.get_mut(&id).expect("it lives").streams {
+                if let Some(streams) = &mut self.nodes.get_mut(&id).expect("the member is running").streams {
                     streams.lose(&applied);
                 }
                 Ok(())
@@ -630,11 +628,11 @@ impl World {
         }
     }
 
-    /// A member's state is new: it must be what the log makes of it.
+    /// Makes a member's new state visible and checks it against the model.
     pub(super) fn publish(&mut self, id: u64, applied: &Arc<Applied>) -> Result<(), String> {
         let now_us = self.queue.now_us();
-        let node = self.nodes.get_mut(&id).expect("it lives");
-        let process = node.process.as_mut().expect("it lives");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
+        let process = node.process.as_mut().expect("the member is running");
         let first = process.visible.index() + 1;
         index::check_order(first - 1, applied.index()).map_err(|e| format!("{id:x}: {e}"))?;
         process.visible = applied.clone();
@@ -652,7 +650,7 @@ impl World {
         Ok(())
     }
 
-    /// A member's state is not what it should be; or its disk failed when it was looked at.
+    /// Handles a failed state check: crashes the member if an injected disk fault caused the failure, and fails the run otherwise.
     pub(super) fn unreadable(&mut self, id: u64, e: String) -> Result<(), String> {
         match self.nodes[&id].disk.crashed() || e.contains(disk::BAD_SECTOR) {
             true => self.died(id, &Fatal::new(e)),
@@ -662,16 +660,16 @@ impl World {
 
     fn begin_checkpoint(&mut self, id: u64, job: Box<server::member::CheckpointJob>) -> Result<(), String> {
         let now_us = self.queue.now_us();
-        let node = self.nodes.get_mut(&id).expect("it lives");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
         let life = node.life;
-        let process = node.process.as_mut().expect("it lives");
+        let process = node.process.as_mut().expect("the member is running");
         let kind = job.kind();
         node.checkpointing = job.index();
         if process.job.replace(job).is_some() {
-            return Err(format!("{id:x}: two checkpoints at once"));
+            return Err(format!("{id:x}: a flush started while another was pending"));
         }
         process.job_kind = Some(kind);
-        // It waited, or came while the other was told of.
+        // An install that starts right after a defragmentation was either waiting for it or arrived as it completed.
         let waited = |(kind, at_us)| kind == JobKind::Defragment && now_us - at_us < WAITED_US;
         if kind == JobKind::Install && node.last_job.is_some_and(waited) {
             self.report.installed_after_defragmenting += 1;
@@ -681,18 +679,18 @@ impl World {
         Ok(())
     }
 
-    /// The disk was full.
+    /// Records that a backend job failed because the disk was full.
     fn job_refused(&mut self, id: u64) {
         self.report.checkpoints_refused += 1;
-        if let Some(process) = &mut self.nodes.get_mut(&id).expect("it lives").process {
+        if let Some(process) = &mut self.nodes.get_mut(&id).expect("the member is running").process {
             process.job_kind = None;
         }
     }
 
-    /// What was written is durable, and the member hears of it.
+    /// Records that a backend job completed and its writes are durable.
     fn job_done(&mut self, id: u64) {
         let now_us = self.queue.now_us();
-        let node = self.nodes.get_mut(&id).expect("it lives");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
         let Some(kind) = node.process.as_mut().and_then(|process| process.job_kind.take()) else { return };
         node.checkpointed = node.checkpointed.max(node.checkpointing);
         match kind {
@@ -708,7 +706,7 @@ impl World {
 
     fn send_image(&mut self, message: &Message, applied: &Applied) -> Result<(), String> {
         let image = applied.image();
-        let mut bytes = vec![0; usize::try_from(image.len()).expect("it fits into memory")];
+        let mut bytes = vec![0; usize::try_from(image.len()).expect("the database fits in memory")];
         if let Err(e) = image.read_at(&mut bytes, 0) {
             return self.died(message.from, &Fatal::new(e.to_string()));
         }
@@ -723,7 +721,7 @@ impl World {
         Ok(())
     }
 
-    /// On a connection of its own, which may fail.
+    /// Sends a packet on a dedicated connection, where it may be lost but is never duplicated.
     fn travel(&mut self, from: u64, to: u64, packet: Packet) {
         let now_us = self.queue.now_us();
         if let Some(at_us) = self.net.carry(&mut self.rng, now_us, (from, to), true).first() {
@@ -741,7 +739,7 @@ impl World {
         Ok(())
     }
 
-    /// Whom the member takes for the leader: it may be nobody yet, or not be reached, or not be it. One attempt follows another.
+    /// Makes one attempt to forward a request to the leader. Schedules a retry, because the leader may be unknown, unreachable or deposed.
     fn ask_leader(&mut self, call: u64, attempt: u64) {
         let Some(asked) = self.calls.get_mut(&call).filter(|asked| asked.attempt == attempt) else { return };
         let next = attempt + 1;
@@ -750,7 +748,7 @@ impl World {
         let node = &self.nodes[&id];
         let leader = node.leader();
         let ticket = Ticket::Forwarded { from: id, life: node.life, id: call };
-        // A promotion that is asked for again while the first is under way finds no learner.
+        // Do not retry a promotion in flight: the retry would fail because the member is no longer a learner.
         let once = matches!(request, Request::MemberPromote(_));
         if leader != id && self.nodes.contains_key(&leader) {
             self.travel(id, leader, Packet::Ask(ticket, request));
@@ -787,7 +785,7 @@ impl World {
         let (now_us, plan) = (self.queue.now_us(), &self.plan);
         let model = self.history.newest().clone();
         let permit = self.permit(id)?;
-        let node = self.nodes.get_mut(&id).expect("it lives");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
         let (life, now_ms, paused) = (node.life, node.clock_ms(now_us), node.paused_until_us > now_us);
         let pause = 1 + self.rng.below(4 * plan.ask_every_us);
         self.queue.after(pause, Event::Watch(id, life));
@@ -811,13 +809,13 @@ impl World {
         Ok(())
     }
 
-    /// Who may watch what at a member, by the check that its hub makes and by the model.
+    /// Returns a function that authorizes a watch on member `id`, with both the production check and the model.
     pub(super) fn permit(
         &self,
         id: u64,
     ) -> Result<impl Fn(&Who, &pb::WatchCreateRequest) -> Permission + use<>, String> {
         let visible = self.visible(id)?;
-        let model = self.history.model(visible.index()).ok_or("a member is ahead of all others")?.clone();
+        let model = self.history.model(visible.index()).ok_or("applied index is beyond the recorded history")?.clone();
         Ok(move |who: &Who, r: &pb::WatchCreateRequest| Permission {
             seen: access::check_watch(who, r, &visible),
             expected: model.check_watch(who, r),
@@ -849,7 +847,7 @@ impl World {
         }
     }
 
-    /// One of the clients that watch, at any member, up or down, goes to this one.
+    /// Moves a random watch client from another member, running or not, to member `to`.
     pub(super) fn move_watchers(&mut self, to: u64) {
         let from: Vec<u64> = self.nodes.values().filter(|n| n.id != to && n.streams.is_some()).map(|n| n.id).collect();
         if from.is_empty() {
@@ -865,8 +863,8 @@ impl World {
 
     pub(super) fn welcome(&mut self, from: u64, to: u64, client: Client) {
         let (now_us, watchers) = (self.queue.now_us(), client.watchers());
-        self.say(|| format!("a client with {watchers} watchers goes from {from:x} to {to:x}"));
-        let node = self.nodes.get_mut(&to).expect("it runs");
+        self.say(|| format!("a client with {watchers} watchers moves from {from:x} to {to:x}"));
+        let node = self.nodes.get_mut(&to).expect("the member is running");
         let now_ms = node.clock_ms(now_us);
         if let Some(streams) = &mut node.streams {
             streams.welcome(client, now_ms);
@@ -874,12 +872,12 @@ impl World {
         }
     }
 
-    /// The member came up: its watch streams begin, or begin anew.
+    /// Opens or reopens a member's watch streams after it starts.
     pub(super) fn open_streams(&mut self, id: u64) {
         let (now_us, streams, outbox) = (self.queue.now_us(), self.plan.streams, self.plan.outbox);
-        let node = self.nodes.get_mut(&id).expect("it lives");
+        let node = self.nodes.get_mut(&id).expect("the member is running");
         let (now_ms, life) = (node.clock_ms(now_us), node.life);
-        let process = node.process.as_ref().expect("it lives");
+        let process = node.process.as_ref().expect("the member is running");
         match &mut node.streams {
             Some(streams) => streams.restart(&process.visible, now_ms),
             None => node.streams = Some(Streams::new(&mut self.rng, streams, outbox, &process.visible)),
@@ -896,7 +894,7 @@ mod tests {
 
     #[test]
     fn founders_have_addresses_of_their_own() {
-        // Among so many, two ids end alike.
+        // With 1,000 random IDs, some share the low 16 bits from which peer URLs are derived.
         let world = World::new(1, Trace::new(false, Default::default()), |plan| plan.members = 1000);
         assert_eq!(world.nodes.keys().map(|id| peer_url(*id)).collect::<BTreeSet<_>>().len(), 1000);
     }

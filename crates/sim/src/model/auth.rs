@@ -1,4 +1,4 @@
-//! Users, roles and permissions (reference/semantics.md section 9), asked key by key and range by range.
+//! The model of users, roles and permissions, which checks keys and ranges by scanning the granted permissions.
 
 use super::{Model, covers};
 use crate::ops::Op;
@@ -10,15 +10,15 @@ use server::{Request, Response, Who};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-/// As whom an entry is applied.
+/// The user and auth revision with which a log entry is applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
     pub user: String,
-    /// 0: nobody.
+    /// The auth revision of the credentials, or 0 if the caller is unauthenticated.
     pub revision: u64,
 }
 
-/// What a key is wanted for.
+/// The kind of access that a request needs to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
     Read,
@@ -32,7 +32,7 @@ pub struct User {
     pub roles: BTreeSet<String>,
 }
 
-/// Passwords as clients send them, and what is stored of them.
+/// Test passwords as pairs of the base64 form in requests and the stored bytes.
 pub const PASSWORDS: [(&str, &[u8]); 3] = [("b25l", b"one"), ("dHdv", b"two"), ("", b"")];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub struct Auth {
     pub enabled: bool,
     pub revision: u64,
     pub users: BTreeMap<String, User>,
-    /// A role's permissions, by the keys at which they begin.
+    /// The permissions of each role, sorted by start key.
     pub roles: BTreeMap<String, Vec<Permission>>,
 }
 
@@ -54,11 +54,11 @@ type Checked = Result<(), Error>;
 
 fn stored(hashed: &str) -> Bytes {
     let found = PASSWORDS.iter().find(|(text, _)| *text == hashed);
-    found.map(|(_, bytes)| Bytes::from_static(bytes)).expect("clients draw from these")
+    found.map(|(_, bytes)| Bytes::from_static(bytes)).expect("clients only use passwords from PASSWORDS")
 }
 
 impl Auth {
-    /// What the caller's credentials are worth in this state.
+    /// Resolves the caller's credentials to a user name and auth revision.
     pub fn claim(&self, who: &Who) -> Result<Claim, Error> {
         match who {
             _ if !self.enabled => Ok(Claim::default()),
@@ -106,7 +106,7 @@ impl Auth {
         }
     }
 
-    /// Whether the user, whatever he claims, may.
+    /// Returns whether user `name` has the given access to the key or range. The auth revision is not checked.
     pub fn may(&self, name: &str, key: &Bytes, end: &Bytes, wish: Wish) -> bool {
         let Some(user) = self.users.get(name) else { return false };
         if self.is_root(name) {
@@ -118,7 +118,7 @@ impl Auth {
         if end.is_empty() {
             return granted.iter().any(|p| covers(&p.key, &p.range_end, key));
         }
-        // From permission to permission, until the end is reached or nothing goes on.
+        // Walk through adjacent or overlapping permissions until the range is covered or there is a gap.
         let mut at = key.clone();
         loop {
             let reach = granted.iter().filter(|p| covers(&p.key, &p.range_end, &at)).map(|p| behind(p));
@@ -129,11 +129,11 @@ impl Auth {
                 (end, Some(reach)) if *reach >= end => return true,
                 _ => {}
             }
-            at = reach.expect("an open end was dealt with");
+            at = reach.expect("an unbounded end returns above");
         }
     }
 
-    /// A claim on a user's own account is as good as root's for some questions.
+    /// Requires the root role unless `own` is set, which means that the caller is querying their own user or role.
     fn admin_or(&self, claim: &Claim, own: bool) -> Checked {
         self.admin(claim).or_else(|e| if own { Ok(()) } else { Err(e) })
     }
@@ -143,7 +143,7 @@ impl Auth {
     }
 }
 
-/// The first key behind the permission; `None`: there is none.
+/// Returns the exclusive end of the permission's range, or `None` if it is unbounded.
 fn behind(p: &Permission) -> Option<Bytes> {
     match p.range_end.as_ref() {
         [] => Some([&p.key[..], &[0]].concat().into()),
@@ -152,13 +152,13 @@ fn behind(p: &Permission) -> Option<Bytes> {
     }
 }
 
-/// No end is behind all others.
+/// Returns a sort key that orders an unbounded range end after all others.
 fn order(end: &Option<Bytes>) -> (bool, &[u8]) {
     (end.is_none(), end.as_deref().unwrap_or_default())
 }
 
 impl Model {
-    /// What a member in this state says of the request when it comes to its door.
+    /// Returns the expected result of the auth check that a member runs when it receives `request`.
     pub fn door(&self, who: &Who, request: &Request) -> Checked {
         let auth = &self.auth;
         if !auth.enabled {
@@ -166,7 +166,7 @@ impl Model {
         }
         let some_user = || auth.some_user(who);
         match request {
-            // Reads are looked at where they are answered.
+            // Reads are authorized later, against the state that serves them.
             Request::AssignToken(_) | Request::Range(_) | Request::MemberList(_) => Ok(()),
             Request::Txn(r) if Op::Txn(r.clone()).is_read() => Ok(()),
             Request::LeaseGrant(_) | Request::LeaseRevoke(_) => some_user().map(drop),
@@ -194,7 +194,7 @@ impl Model {
         }
     }
 
-    /// Whether a read is answered from this state.
+    /// Checks whether the caller may perform a read on this state.
     pub fn check_read(&self, who: &Who, request: &Request) -> Checked {
         if !self.auth.enabled {
             return Ok(());
@@ -204,7 +204,7 @@ impl Model {
         }
         let claim = self.auth.claim(who)?;
         match request {
-            // They were let in: that was all.
+            // Hash requests are authorized only at admission.
             Request::Hash(_) | Request::HashKv(_) => return Ok(()),
             Request::Range(r) => self.auth.check(&claim, &r.key, &r.range_end, Wish::Read)?,
             Request::Txn(r) => self.check_txn(&claim, r)?,
@@ -216,7 +216,7 @@ impl Model {
         }
     }
 
-    /// Whether a watch is created in this state.
+    /// Checks whether the caller may create the watch in this state.
     pub fn check_watch(&self, who: &Who, r: &pb::WatchCreateRequest) -> Checked {
         let key = if r.key.is_empty() { Bytes::from_static(&[0]) } else { r.key.clone() };
         self.auth.check(&self.auth.claim(who)?, &key, &r.range_end, Wish::Read)
@@ -252,7 +252,7 @@ impl Model {
         self.attached(id).iter().try_for_each(|key| self.auth.check(claim, key, &Bytes::new(), wish))
     }
 
-    /// A request about users and roles; `index` is its entry's.
+    /// Applies an auth request, which is the log entry at `index`.
     pub(super) fn apply_auth(&mut self, request: &Request, claim: &Claim, index: u64) -> Result<Response, Error> {
         let for_anybody = matches!(
             request,
@@ -317,7 +317,7 @@ impl Model {
             Request::UserChangePassword(r) => {
                 let user = auth.user(&r.name)?;
                 user.password = if user.no_password { Bytes::new() } else { stored(&r.hashed_password) };
-                // Even to what it was before.
+                // The auth revision advances even if the password is unchanged.
                 auth.revision += 1;
                 return Ok(Response::UserChangePassword(pb::AuthUserChangePasswordResponse { header }));
             }
@@ -375,7 +375,7 @@ impl Model {
             }
             Request::RoleGrantPermission(r) => {
                 auth.grant(r)?;
-                // Even of what was granted before.
+                // The auth revision advances even if the permission was already granted.
                 auth.revision += 1;
                 return Ok(Response::RoleGrantPermission(pb::AuthRoleGrantPermissionResponse { header }));
             }
@@ -385,9 +385,9 @@ impl Model {
                 granted.remove(at.ok_or(Error::PermissionNotGranted)?);
                 Response::RoleRevokePermission(pb::AuthRoleRevokePermissionResponse { header })
             }
-            other => unreachable!("{other:?} is not about users and roles"),
+            other => unreachable!("{other:?} is not an auth request"),
         };
-        // What changes nothing moves nothing on.
+        // Other requests advance the auth revision only if they changed something.
         auth.revision += u64::from(*auth != *before);
         Ok(answer)
     }
@@ -407,7 +407,7 @@ impl Auth {
         Ok(())
     }
 
-    /// Clients draw at most one end for each key, so that what is there already is what has the same key.
+    /// Grants a permission to a role, replacing any with the same start key. Comparing start keys suffices because simulated clients use one range end per key.
     fn grant(&mut self, r: &pb::AuthRoleGrantPermissionRequest) -> Checked {
         let new = r.perm.clone().ok_or(Error::PermissionNotGiven)?;
         let ends = new.range_end.is_empty() || new.range_end.as_ref() == [0] || new.range_end > new.key;

@@ -1,4 +1,4 @@
-//! HashKV, from its definition.
+//! An independent implementation of HashKV for the model.
 
 use super::Model;
 use api::pb::mvccpb::KeyValue;
@@ -6,11 +6,11 @@ use prost::Message as _;
 use std::collections::BTreeSet;
 
 impl Model {
-    /// HashKV at a revision that is not compacted (reference/semantics.md 10.4).
+    /// Computes HashKV at an uncompacted revision, following Go etcd's `server/storage/mvcc/hash.go`.
     pub fn hash_kv(&self, revision: i64) -> u32 {
         let mut hash = crc32c_update(0, b"key");
         let records = || self.records.iter().filter(|r| r.main <= revision);
-        // Go's index.Keep(revision): the newest revision of every key that lived then; ignored when there is none.
+        // Equivalent of Go etcd's `index.Keep(revision)`: the latest revision of every key that existed then. An empty set is ignored.
         let newest: BTreeSet<_> = self.newest_at(revision).into_values().collect();
         let lived = records().filter(|r| r.kv.is_some()).map(|r| (r.main, r.sub));
         let keep: BTreeSet<_> = lived.filter(|at| newest.contains(at)).collect();
@@ -35,7 +35,7 @@ impl Model {
     }
 }
 
-/// CRC-32C bit by bit: independent of the library that the product uses.
+/// Computes CRC-32C bit by bit, to be independent of the library that the server uses.
 fn crc32c_update(crc: u32, bytes: &[u8]) -> u32 {
     let mut crc = !crc;
     for byte in bytes {

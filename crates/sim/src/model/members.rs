@@ -1,10 +1,10 @@
-//! Who belongs to the cluster, by its log (reference/semantics.md section 11). Members have one peer URL here.
+//! The model of cluster membership, derived from the raft log. Each member has exactly one peer URL.
 
 use api::pb::etcdserverpb as pb;
 use api::raft::{ConfChange, ConfChangeKind};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Learners that there may be at once: the members are configured alike.
+/// Maximum number of learners, in both the model and the simulated members.
 pub const MAX_LEARNERS: usize = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -13,7 +13,7 @@ struct Member {
     learner: bool,
 }
 
-/// Those who are there, and the ids of those who were.
+/// The current members and the IDs of removed members.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Members {
     present: BTreeMap<u64, Member>,
@@ -21,7 +21,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// Whether they are those, as they are told to clients.
+    /// Returns whether a member list from a response matches the model.
     pub fn are(&self, told: &[pb::Member]) -> bool {
         let same = |(m, (id, own)): (&pb::Member, (&u64, &Member))| {
             m.id == *id && m.peer_ur_ls == [own.url.as_str()] && m.is_learner == own.learner
@@ -29,7 +29,7 @@ impl Members {
         told.len() == self.present.len() && told.iter().zip(&self.present).all(same)
     }
 
-    /// Whether a member is one, if it is there.
+    /// Returns whether member `id` is a learner, or `None` if there is no such member.
     pub fn is_learner(&self, id: u64) -> Option<bool> {
         self.present.get(&id).map(|member| member.learner)
     }
@@ -38,10 +38,10 @@ impl Members {
         self.present.iter().filter(|(_, member)| !member.learner).map(|(id, _)| *id).collect()
     }
 
-    /// Applies a change, as all members alike do.
+    /// Applies a membership change.
     ///
     /// # Errors
-    /// etcd's, and nothing has changed.
+    /// Returns etcd's error for an invalid change, and leaves the membership unchanged.
     pub fn apply(&mut self, change: &ConfChange) -> Result<(), api::Error> {
         use ConfChangeKind as Kind;
         let (id, context) = (change.node_id, String::from_utf8_lossy(&change.context));
@@ -75,7 +75,7 @@ impl Members {
     }
 }
 
-/// The string that begins behind `words`.
+/// Returns the text between `prefix` and the next double quote.
 fn after<'t>(text: &'t str, words: &str) -> &'t str {
     let rest = text.split_once(words).map_or("", |(_, rest)| rest);
     rest.split('"').next().unwrap_or_default()

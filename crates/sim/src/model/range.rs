@@ -1,4 +1,4 @@
-//! Ranges (reference/semantics.md section 2): everything inside, then filters, then the order, then the limit.
+//! The model of range requests: selects the keys in the range, then filters, sorts and applies the limit.
 
 use super::{Model, covers};
 use api::pb::etcdserverpb as pb;
@@ -22,7 +22,7 @@ impl Model {
             return Ok(pb::RangeResponse { header: self.header(), kvs: Vec::new(), more: false, count });
         }
         let limit = if r.limit > 0 { r.limit as usize } else { usize::MAX };
-        // 2.5: without order and filters the rest does not take part, by whatever target the few are sorted.
+        // Without a sort order or filters, Go etcd fetches only `limit + 1` keys and sorts just those, whatever the sort target.
         if r.sort_order() == SortOrder::None && !is_filtered(r) {
             kvs.truncate(limit.saturating_add(1));
         }
@@ -32,7 +32,7 @@ impl Model {
         kvs.truncate(limit);
         if r.keys_only {
             kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
-            // As of 3.7: from the index, which knows no lease, unless values are compared.
+            // Since etcd 3.7, keys-only ranges are served from the key index, which has no lease IDs, unless they sort by value.
             let indexed = r.sort_target() != SortTarget::Value;
             kvs.iter_mut().filter(|_| indexed).for_each(|kv| kv.lease = 0);
         }
@@ -40,7 +40,7 @@ impl Model {
     }
 }
 
-/// Whether it asks for some revisions only.
+/// Returns whether the request filters by create or mod revision.
 pub fn is_filtered(r: &pb::RangeRequest) -> bool {
     [r.min_mod_revision, r.max_mod_revision, r.min_create_revision, r.max_create_revision] != [0; 4]
 }

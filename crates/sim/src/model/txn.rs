@@ -1,4 +1,4 @@
-//! Transactions (reference/semantics.md section 5): all compares, then all checks, then all effects.
+//! The model of transactions: evaluates all comparisons, then validates all operations, then applies them.
 
 use super::{Model, Writing, covers};
 use api::pb::etcdserverpb as pb;
@@ -8,7 +8,7 @@ use pb::request_op::Request;
 use pb::response_op::Response;
 use std::cmp::Ordering;
 
-/// Which branch each transaction takes, nested ones in order.
+/// The branch that a transaction takes, and those of its nested transactions in order.
 struct Path {
     succeeded: bool,
     nested: Vec<Path>,
@@ -21,7 +21,7 @@ impl Path {
     }
 }
 
-/// What a branch writes, for the rule that nothing is put that is written beside it (reference/semantics.md 5.7).
+/// The puts and deletes of a transaction branch, used to detect a put that overlaps another write.
 #[derive(Default)]
 struct Written<'r> {
     puts: Vec<&'r Bytes>,
@@ -29,14 +29,14 @@ struct Written<'r> {
 }
 
 impl<'r> Written<'r> {
-    /// `None`: etcd refuses it.
+    /// Collects the writes of `ops`, or returns `None` if etcd would reject them with a duplicate key error.
     fn of(ops: &'r [pb::RequestOp]) -> Option<Written<'r>> {
         let requests = || ops.iter().filter_map(|op| op.request.as_ref());
         let deletes = requests().filter_map(|op| if let Request::RequestDeleteRange(r) = op { Some(r) } else { None });
         let mut all = Written { puts: Vec::new(), deletes: deletes.collect() };
         for r in requests().filter_map(|op| if let Request::RequestTxn(r) = op { Some(r) } else { None }) {
             let (then, other) = (Written::of(&r.success)?, Written::of(&r.failure)?);
-            // Only one of the two runs.
+            // Only one branch runs, so both may put the same key.
             let only_there = other.puts.iter().filter(|key| !then.puts.contains(key));
             then.puts.iter().chain(only_there).try_for_each(|key| all.put(key))?;
             all.deletes.extend(then.deletes.iter().chain(&other.deletes));
@@ -47,14 +47,14 @@ impl<'r> Written<'r> {
     }
 
     fn put(&mut self, key: &'r Bytes) -> Option<()> {
-        // A deletion from a key on is never seen to be in the way.
+        // etcd's duplicate key check never detects an overlap with an unbounded delete.
         let mut deletes = self.deletes.iter().filter(|r| r.range_end.as_ref() != [0]);
         let free = !self.puts.contains(&key) && !deletes.any(|r| covers(&r.key, &r.range_end, key));
         free.then(|| self.puts.push(key))
     }
 }
 
-/// Whether etcd refuses it for a key that it writes twice, before it is proposed.
+/// Returns whether etcd rejects the transaction with a duplicate key error before proposing it.
 pub fn writes_twice(r: &pb::TxnRequest) -> bool {
     [&r.success, &r.failure].into_iter().any(|ops| Written::of(ops).is_none())
 }
@@ -71,7 +71,7 @@ impl Model {
         Ok(response)
     }
 
-    /// A transaction that changes nothing.
+    /// Runs a read-only transaction.
     pub fn read_txn(&self, r: &pb::TxnRequest) -> Result<pb::TxnResponse, api::Error> {
         self.clone().txn(r)
     }
@@ -84,8 +84,9 @@ impl Model {
         path
     }
 
-    /// `gone`: what it has deleted so far. A put that keeps a value which is no longer there is refused with all the rest;
-    /// Go's members all panic at it.
+    /// Validates the operations on the chosen path. `deleted` collects the deletes seen so far.
+    ///
+    /// A put with `ignore_value` or `ignore_lease` fails the whole transaction if an earlier operation deleted its key. Go etcd panics on every member in that case.
     fn check_path<'r>(
         &self,
         r: &'r pb::TxnRequest,
@@ -106,7 +107,7 @@ impl Model {
                         return Err(api::Error::KeyNotFound);
                     }
                 }
-                Request::RequestTxn(r) => self.check_path(r, nested.next().expect("one path for each"), gone)?,
+                Request::RequestTxn(r) => self.check_path(r, nested.next().expect("each nested txn has a path"), gone)?,
                 Request::RequestDeleteRange(r) => gone.push(r),
                 Request::RequestRange(_) => {}
             }
@@ -114,7 +115,7 @@ impl Model {
         Ok(())
     }
 
-    /// Every key in the range must satisfy it; a missing key has no value and zeros.
+    /// Evaluates a comparison, which every key in its range must satisfy. For a missing key, value comparisons fail and numeric fields are 0.
     fn compare(&self, c: &pb::Compare) -> bool {
         let inside: Vec<_> = self.live.values().filter(|kv| covers(&c.key, &c.range_end, &kv.key)).collect();
         if inside.is_empty() {
@@ -167,21 +168,21 @@ impl Writing<'_> {
                 Request::RequestRange(r) => Response::ResponseRange(self.range(r)),
                 Request::RequestPut(r) => Response::ResponsePut(self.put(r)),
                 Request::RequestDeleteRange(r) => Response::ResponseDeleteRange(self.delete(r)),
-                Request::RequestTxn(r) => Response::ResponseTxn(self.txn(r, nested.next().expect("one path for each"))),
+                Request::RequestTxn(r) => Response::ResponseTxn(self.txn(r, nested.next().expect("each nested txn has a path"))),
             };
             responses.push(pb::ResponseOp { response: Some(response) });
         }
         pb::TxnResponse { header: None, succeeded: path.succeeded, responses }
     }
 
-    /// A range at the present sees what the transaction did so far.
+    /// Runs a range inside the transaction. At the current revision, it sees the transaction's earlier writes.
     fn range(&self, r: &pb::RangeRequest) -> pb::RangeResponse {
         let response = self.model.range(r).expect("the path was checked");
         pb::RangeResponse { header: None, ..response }
     }
 }
 
-/// Answers as the model gives them: headers hold the revision only, those inside a transaction nothing.
+/// Normalizes a response for comparison with the model: keeps only the revision in its header, and removes nested headers.
 pub fn plain(response: &mut server::Response) {
     let keep = |header: &mut Option<pb::ResponseHeader>| {
         *header = header.take().map(|h| pb::ResponseHeader { revision: h.revision, ..Default::default() });
@@ -210,7 +211,7 @@ pub fn plain(response: &mut server::Response) {
         server::Response::RoleDelete(r) => keep(&mut r.header),
         server::Response::RoleGrantPermission(r) => keep(&mut r.header),
         server::Response::RoleRevokePermission(r) => keep(&mut r.header),
-        // Of the moment in which it is answered, which is not known.
+        // The fields depend on when the response was built, which the model does not know.
         server::Response::Downgrade(r) => *r = pb::DowngradeResponse::default(),
         server::Response::TokenAssigned { response, .. } => keep(&mut response.header),
         server::Response::Txn(r) => {
@@ -266,8 +267,8 @@ mod tests {
         assert!(refused(vec![put("b"), delete("a", "c")]));
         assert!(refused(vec![nested(vec![delete("b", "")]), put("b")]));
         assert!(refused(vec![nested(vec![put("b")]), nested(vec![put("b")])]));
-        assert!(!refused(vec![nested(vec![put("b")]), nested(vec![delete("b", "")])]), "a later sibling");
-        assert!(!refused(vec![delete("a", "\0"), put("b")]), "from a key on");
+        assert!(!refused(vec![nested(vec![put("b")]), nested(vec![delete("b", "")])]), "a delete in a later nested txn is not a conflict");
+        assert!(!refused(vec![delete("a", "\0"), put("b")]), "an unbounded delete is not a conflict");
         let both = pb::TxnRequest { failure: txn(vec![put("b")]).success, ..txn(vec![put("b")]) };
         assert!(!writes_twice(&both) && !refused(vec![Request::RequestTxn(both)]), "only one branch runs");
     }

@@ -1,4 +1,4 @@
-//! Users and roles as clients ask for them, and as whom they ask.
+//! Generates auth requests and the credentials that clients use.
 
 use super::{Draw, Op};
 use crate::model::{Auth, PASSWORDS};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 const USERS: [&str; 4] = ["root", "alice", "bob", "carol"];
 const ROLES: [&str; 4] = ["root", "low", "high", "some"];
 
-/// What may be granted. One end for each key: what Go does with several depends on how it sorts.
+/// Valid permission ranges. Each start key has one end, because Go etcd's behavior with several depends on its sort algorithm.
 const RANGES: [(&str, &str); 9] = [
     ("\0", "\0"),
     ("k00", "k04"),
@@ -24,10 +24,10 @@ const RANGES: [(&str, &str); 9] = [
     ("k10", ""),
     ("k11", "\0"),
 ];
-/// … and what may not.
+/// Permission ranges that the server must reject.
 const NO_RANGES: [(&str, &str); 3] = [("", "k04"), ("k05", "k05"), ("k07", "k01")];
 
-/// Root, whose credentials follow every change.
+/// Returns the root user, with credentials that are valid at every auth revision.
 pub fn root() -> Who {
     client(Ok(User { name: "root".into(), revision: None, login_revision: None }))
 }
@@ -36,7 +36,7 @@ fn client(user: Result<User, api::Error>) -> Who {
     Who::Client(Arc::new(Client { user, token: None }))
 }
 
-/// The name, if there is one.
+/// Returns the caller's user name, or an empty string if the caller is unauthenticated.
 pub fn name(who: &Who) -> &str {
     match who {
         Who::Client(client) => client.user.as_ref().map_or("", |user| &user.name),
@@ -46,7 +46,7 @@ pub fn name(who: &Who) -> &str {
 }
 
 impl Draw<'_> {
-    /// As whom somebody asks.
+    /// Generates the credentials for a request.
     pub fn who(&mut self) -> Who {
         let auth = self.model.auth.revision;
         match self.rng.below(40) {
@@ -56,7 +56,7 @@ impl Draw<'_> {
             n => {
                 let name = self.one_of(&USERS);
                 let revision = match n {
-                    // Signed long ago, or just now, or even by a member that is ahead of the one that is asked.
+                    // Simulate a JWT with an old or the latest auth revision. The latest may be ahead of the receiving member.
                     16..=18 => Some(auth.saturating_sub(1 + self.rng.below(3)).max(1)),
                     19..=25 => Some(auth),
                     _ => None,
@@ -70,7 +70,7 @@ impl Draw<'_> {
         all[self.rng.below(all.len() as u64) as usize].to_owned()
     }
 
-    /// Something about users and roles, and as whom it is asked. First they have to be there.
+    /// Generates an auth request and its caller, preferring requests that complete the auth setup.
     pub fn auth_op(&mut self) -> (Op, Who) {
         let missing = if self.rng.one_in(3) { None } else { self.missing() };
         let request = missing.unwrap_or_else(|| self.auth_request());
@@ -78,7 +78,7 @@ impl Draw<'_> {
         (Op::Auth(Box::new(request)), who)
     }
 
-    /// What has to be done next until users may do different things, and it matters.
+    /// Returns the next request needed to set up users with different permissions and enable auth, or `None` if setup is complete.
     pub fn missing(&mut self) -> Option<Request> {
         let auth: &Auth = &self.model.auth;
         let user = USERS.iter().find(|name| !auth.users.contains_key(**name));
@@ -128,7 +128,7 @@ impl Draw<'_> {
         Request::RoleGrantPermission(pb::AuthRoleGrantPermissionRequest { name, perm })
     }
 
-    /// Anything; now and then of a user or a role without a name.
+    /// Generates an arbitrary auth request, occasionally with an empty user or role name.
     fn auth_request(&mut self) -> Request {
         let blank = self.rng.one_in(30);
         let (name, role) = (self.one_of(&USERS), self.one_of(&ROLES));

@@ -1,4 +1,4 @@
-//! What clients ask besides the log's operations, and what they may be told: reads, leases' clocks, maintenance.
+//! Sends client requests to the single member, and checks the responses to reads, lease requests and maintenance requests.
 
 use super::{MEMBER_ID, TIMEOUT_MS, World};
 use crate::model::plain;
@@ -8,7 +8,7 @@ use api::pb::etcdserverpb as pb;
 use bytes::Bytes;
 use server::{Request, Response, read};
 
-/// A call that waits for its answer, and what was known when it was made.
+/// A request that awaits its response, with the model data captured when it was sent.
 #[derive(Clone, Debug)]
 pub(super) enum Call {
     Read {
@@ -19,7 +19,7 @@ pub(super) enum Call {
         grant: Option<(i64, u64)>,
         asked_ms: u64,
     },
-    /// `before`: the lease and its keys when it was asked; `left`: the bounds of what was left then, seconds.
+    /// A LeaseTimeToLive request. `before` holds the granted TTL and keys at request time, and `left` the bounds of the remaining TTL then, in seconds.
     TimeToLive {
         id: i64,
         keys: bool,
@@ -37,7 +37,7 @@ pub(super) enum Call {
     Snapshot {
         revision: i64,
     },
-    /// Deletions go on.
+    /// A physical compaction that has been applied but is still deleting old revisions.
     Physical {
         revision: i64,
     },
@@ -51,15 +51,15 @@ impl World {
 
     fn call(&mut self, ticket: u64, request: Request) -> Result<(), String> {
         let now = self.now_ms;
-        self.member.as_mut().ok_or("no member")?.call(now, ticket, request);
+        self.member.as_mut().ok_or("the member is not running")?.call(now, ticket, request);
         Ok(())
     }
 
-    /// An operation for the log.
+    /// Sends a random operation, usually a write.
     pub(super) fn ask(&mut self) -> Result<(), String> {
         let op = self.draw().op();
         let ticket = self.ticket();
-        self.say(|| format!("ask {ticket}: {op:?}"));
+        self.say(|| format!("request {ticket}: {op:?}"));
         let log_full = self.seems_log_full(op.log_bytes());
         self.call(ticket, op.request())?;
         let asked_ms = self.now_ms;
@@ -74,7 +74,7 @@ impl World {
         let mut range = self.draw().range_request();
         range.serializable = self.rng.one_in(4);
         let ticket = self.ticket();
-        self.say(|| format!("ask {ticket}: {range:?}"));
+        self.say(|| format!("request {ticket}: {range:?}"));
         let request = Request::Range(range);
         self.calls.insert(ticket, Call::Read { asked_ms: self.now_ms });
         self.call(ticket, request)?;
@@ -86,7 +86,7 @@ impl World {
         let (ticket, asked_ms) = (self.ticket(), self.now_ms);
         let (request, call) = match self.rng.below(8) {
             0..=4 => {
-                // Only what this call renews may count from now on, not what a later one of the same id does.
+                // Remember the current grant, so that this renewal is not credited to a later lease with the same ID.
                 let grant = self.model.lease(id);
                 self.clocks.asked(id, asked_ms);
                 let request = Request::LeaseKeepAlive(pb::LeaseKeepAliveRequest { id });
@@ -103,13 +103,13 @@ impl World {
                 (Request::LeaseLeases(pb::LeaseLeasesRequest {}), Call::Leases { ids })
             }
         };
-        self.say(|| format!("ask {ticket}: {call:?}"));
+        self.say(|| format!("request {ticket}: {call:?}"));
         self.calls.insert(ticket, call);
         self.call(ticket, request)?;
         if self.rng.one_in(2) { self.work() } else { Ok(()) }
     }
 
-    /// What a client may be told of a lease: the TTL that was granted, and its keys if they are asked for.
+    /// Returns the lease's granted TTL and, if `keys` is set, its attached keys.
     fn lease_and_keys(&self, id: i64, keys: bool) -> (Option<i64>, Vec<Bytes>) {
         (self.model.lease(id).map(|(ttl, _)| ttl), if keys { self.model.attached(id) } else { Vec::new() })
     }
@@ -119,18 +119,18 @@ impl World {
         match self.rng.below(8) {
             0..=1 => {
                 self.calls.insert(ticket, Call::Defragment);
-                self.say(|| format!("ask {ticket}: defragment"));
+                self.say(|| format!("request {ticket}: defragment"));
                 self.call(ticket, Request::Defragment(pb::DefragmentRequest {}))?;
             }
             2..=4 => {
                 self.calls.insert(ticket, Call::Snapshot { revision: self.model.revision });
-                self.say(|| format!("ask {ticket}: snapshot"));
+                self.say(|| format!("request {ticket}: snapshot"));
                 self.call(ticket, Request::Snapshot(pb::SnapshotRequest {}))?;
             }
             5 => {
                 let errors = self.model.alarms.len();
                 self.calls.insert(ticket, Call::Status { errors });
-                self.say(|| format!("ask {ticket}: status"));
+                self.say(|| format!("request {ticket}: status"));
                 self.call(ticket, Request::Status(pb::StatusRequest {}))?;
             }
             6 => self.check_hash(false)?,
@@ -139,16 +139,16 @@ impl World {
         self.work()
     }
 
-    /// The answer of a read is that of the newest state: nothing newer is published, nothing older is fresh.
+    /// Runs a read and checks it against the latest model state. No newer state is published, and any older one would be stale.
     pub(super) fn check_read(&mut self, ticket: u64, request: Request) -> Result<(), String> {
         let Some(Call::Read { .. }) = self.calls.remove(&ticket) else {
-            return Err(format!("a read that nobody asked: {ticket}"));
+            return Err(format!("read for unknown request {ticket}"));
         };
-        let Some(member) = &self.member else { return Err("no member".into()) };
+        let Some(member) = &self.member else { return Err("the member is not running".into()) };
         let expected = match &request {
             Request::Range(r) => self.model.range(r).map(Response::Range),
             Request::Txn(r) => self.model.clone().apply(&Op::Txn(r.clone())),
-            other => return Err(format!("{other:?} is no read")),
+            other => return Err(format!("{other:?} is not a read")),
         };
         let seen = match read::run(member.applied(), request.clone(), &|_| true) {
             Ok(mut response) => {
@@ -162,7 +162,7 @@ impl World {
         self.say(|| format!("read {ticket}: {seen:?}"));
         match seen == expected {
             true => Ok(()),
-            false => Err(format!("read {ticket} {request:?} saw {seen:?}, the model says {expected:?}")),
+            false => Err(format!("read {ticket} {request:?} returned {seen:?}, expected {expected:?}")),
         }
     }
 
@@ -175,13 +175,13 @@ impl World {
             (Call::KeepAlive { asked_ms, .. }, Err(api::Error::Timeout)) if self.now_ms >= asked_ms + TIMEOUT_MS => {
                 Ok(())
             }
-            // As a linearizable read: of the state when it was asked, or of a newer one.
+            // Like a linearizable read, the response may reflect the state at request time or a newer one.
             (Call::TimeToLive { id, keys, before, left, asked_ms }, Ok(Response::LeaseTimeToLive(r))) => {
                 let seen = ((r.ttl >= 0 || r.granted_ttl > 0).then_some(r.granted_ttl), r.keys.clone());
                 let known = seen == *before || seen == self.lease_and_keys(*id, *keys);
                 let passed = (self.now_ms - asked_ms).div_ceil(1000) as i64;
                 let then = left.map(|(low, high)| low - passed..=high);
-                // A renewal that is not answered yet may have been made just now.
+                // A renewal that is still pending may have just taken effect.
                 if self.calls.values().any(|call| matches!(call, Call::KeepAlive { id: renewed, .. } if renewed == id))
                 {
                     self.clocks.asked(*id, self.now_ms);
@@ -189,7 +189,7 @@ impl World {
                 let now = self.clocks.left(*id, self.now_ms).map(|(low, high)| low..=high);
                 let bounds: Vec<_> = then.into_iter().chain(now).collect();
                 let fits = known && (seen.0.is_none() || bounds.iter().any(|bounds| bounds.contains(&r.ttl)));
-                expect(fits, "not what is left of the lease")
+                expect(fits, "the lease's TTL or keys do not match the model")
             }
             (Call::TimeToLive { asked_ms, .. }, Err(api::Error::Timeout)) if self.now_ms >= asked_ms + TIMEOUT_MS => {
                 Ok(())
@@ -197,22 +197,22 @@ impl World {
             (Call::Leases { ids }, Ok(Response::LeaseLeases(r))) => {
                 let mut seen: Vec<i64> = r.leases.iter().map(|l| l.id).collect();
                 seen.sort_unstable();
-                expect(seen == *ids, "not the leases there are")
+                expect(seen == *ids, "the lease list does not match the model")
             }
             (Call::Status { errors }, Ok(Response::Status(r))) => {
                 let fits = r.errors.len() == *errors && r.leader == MEMBER_ID && r.raft_applied_index <= r.raft_index;
-                expect(fits && r.db_size_in_use <= r.db_size, "not the member's status")
+                expect(fits && r.db_size_in_use <= r.db_size, "the status does not match the member's state")
             }
             (Call::Defragment, Ok(Response::Defragment(_))) => {
                 self.report.defragmented += 1;
                 Ok(())
             }
-            (Call::Defragment, Err(_)) => expect(self.harmed, "refused without a fault"),
-            (Call::Snapshot { .. }, Err(api::Error::Other(_))) => expect(self.full, "refused though there is room"),
+            (Call::Defragment, Err(_)) => expect(self.harmed, "defragmentation failed although no fault was injected"),
+            (Call::Snapshot { .. }, Err(api::Error::Other(_))) => expect(self.full, "database snapshot failed although the disk is not full"),
             (Call::Physical { revision }, Ok(Response::Compact(_)) | Err(api::Error::Compacted)) => {
                 expect(*revision <= self.model.compacted, "nothing was compacted")
             }
-            _ => Err("not an answer to that".into()),
+            _ => Err("unexpected response for this request".into()),
         }
     }
 
@@ -225,14 +225,14 @@ impl World {
     ) -> Result<(), String> {
         let now = self.model.lease(id);
         if r.ttl <= 0 {
-            // Told so only when there is none, or when it ran out and its revocation is on its way.
+            // A TTL of 0 is valid only if the lease does not exist, or has expired and is about to be revoked.
             let gone = grant.is_none() || now != grant || self.clocks.may_expire(id, self.now_ms);
-            return expect(gone && r.id == id, "but the lease lives");
+            return expect(gone && r.id == id, "a live lease was reported as expired");
         }
         if now == grant {
             self.clocks.renewed(id, asked_ms, self.now_ms);
         }
-        expect(grant.is_some_and(|(ttl, _)| ttl == r.ttl), "but there is no such lease")
+        expect(grant.is_some_and(|(ttl, _)| ttl == r.ttl), "the renewed lease does not exist or has a different TTL")
     }
 }
 

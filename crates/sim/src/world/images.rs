@@ -1,4 +1,4 @@
-//! States that are held on to: database snapshots that stream out while the member goes on, and pinned states.
+//! Checks that streaming database snapshots and pinned states stay unchanged while the member keeps running.
 
 use super::World;
 use super::asks::Call;
@@ -8,41 +8,41 @@ use server::{Fatal, Response};
 use std::sync::Arc;
 use store::Applied;
 
-/// Held at once: beyond it the oldest goes.
+/// Maximum number of pinned states. Beyond it, the oldest is released.
 const PINS_MAX: usize = 3;
 
-/// A database snapshot on its way to a client.
+/// A database snapshot that is being streamed to a client.
 pub(super) struct Image {
     image: bolt::Image,
     bytes: Vec<u8>,
-    /// What it must hold.
+    /// The state that the database snapshot must contain.
     model: Model,
 }
 
-/// A state that some reader still works on.
+/// A past state that a reader still holds, with the model at that time.
 pub(super) struct Pin {
     applied: Arc<Applied>,
     model: Model,
 }
 
 impl World {
-    /// The member says that the page store holds everything up to the snapshot's request.
+    /// Starts streaming a database snapshot, once the member reports that its backend contains all writes before the request.
     pub(super) fn begin_image(&mut self, ticket: u64) -> Result<(), String> {
         let Some(Call::Snapshot { revision }) = self.calls.remove(&ticket) else {
-            return Err(format!("a snapshot that nobody asked: {ticket}"));
+            return Err(format!("database snapshot for unknown request {ticket}"));
         };
         if self.frozen.revision < revision {
-            return Err(format!("snapshot {ticket} of {revision} begins with {}", self.frozen.revision));
+            return Err(format!("database snapshot {ticket} must include revision {revision}, but is at {}", self.frozen.revision));
         }
-        let image = self.member.as_ref().ok_or("no member")?.applied().image();
+        let image = self.member.as_ref().ok_or("the member is not running")?.applied().image();
         self.say(|| format!("snapshot {ticket}: {} bytes", image.len()));
         self.images.push(Image { image, bytes: Vec::new(), model: self.frozen.clone() });
         Ok(())
     }
 
     pub(super) fn pin(&mut self) -> Result<(), String> {
-        let applied = self.member.as_ref().ok_or("no member")?.applied().clone();
-        // What is proposed and not applied is in neither.
+        let applied = self.member.as_ref().ok_or("the member is not running")?.applied().clone();
+        // The state and the model match, because neither includes unapplied proposals.
         self.pins.push(Pin { applied, model: self.model.clone() });
         if self.pins.len() > PINS_MAX {
             self.pins.remove(0);
@@ -50,7 +50,7 @@ impl World {
         Ok(())
     }
 
-    /// Snapshots stream on; a pinned state must be what it was.
+    /// Streams one chunk of a database snapshot, and checks that the oldest pinned state is unchanged.
     pub(super) fn look_at_images(&mut self) -> Result<(), String> {
         if let Some(mut image) = self.images.pop() {
             match self.stream(&mut image) {
@@ -73,11 +73,11 @@ impl World {
         let expected = pin.model.range(&range).map(Response::Range);
         match seen == expected {
             true => Ok(()),
-            false => Err(format!("a pinned state answers {range:?} with {seen:?}, it was {expected:?}")),
+            false => Err(format!("{range:?} on a pinned state returned {seen:?}, expected {expected:?}")),
         }
     }
 
-    /// A piece at a time; true when it is complete.
+    /// Reads the next chunk of a database snapshot. Returns true when the transfer is complete.
     fn stream(&mut self, image: &mut Image) -> Result<bool, String> {
         let (len, from) = (image.image.len(), image.bytes.len() as u64);
         let piece = (len / 3 + 1).min(len - from);
@@ -87,7 +87,7 @@ impl World {
         Ok(image.bytes.len() as u64 == len)
     }
 
-    /// The shipping store opens it and has the model's state.
+    /// Opens a downloaded database snapshot with the production store and compares it with the model.
     fn check_image(&mut self, image: Image) -> Result<(), String> {
         let Image { bytes, model, .. } = image;
         self.report.images += 1;
@@ -95,33 +95,32 @@ impl World {
         image::check(&*image::open(&bytes, self.store_options())?, &model)
     }
 
-    /// HashKV at the present. `idle`: no compaction has anything left to delete.
+    /// Checks HashKV at the current revision. `idle` is true if no compaction is in progress.
     pub(super) fn check_hash(&mut self, idle: bool) -> Result<(), String> {
-        // As in Go, HashKV ignores its keep set when nothing lives, and then sees what a compaction has not deleted
-        // yet: only once it is done is the hash defined by the state.
+        // As in Go etcd, when no keys exist HashKV includes compacted revisions that have not been deleted yet. The hash is then predictable only after compaction finishes.
         if self.model.is_empty() && !idle {
             return Ok(());
         }
-        let member = self.member.as_ref().ok_or("no member")?;
+        let member = self.member.as_ref().ok_or("the member is not running")?;
         let hash = match member.applied().hash_kv(0, &|_| ()) {
             Ok(hash) => hash,
             Err(e) => return self.died(&Fatal::new(e.to_string())),
         };
         if hash.revision != self.model.revision || hash.compact_revision > self.model.compacted {
-            return Err(format!("HashKV is of {hash:?}, the model is at {}", self.model.revision));
+            return Err(format!("HashKV returned {hash:?}, but the model is at revision {}", self.model.revision));
         }
         if hash.compact_revision < self.model.compacted {
-            // The stored hash of the compaction of exactly this revision is told (semantics 10.4).
+            // At exactly the compaction revision, HashKV returns the hash stored by that compaction.
             return match hash.revision == self.model.compacted {
                 true => Ok(()),
-                false => Err(format!("HashKV is of {hash:?}, the compaction was at {}", self.model.compacted)),
+                false => Err(format!("HashKV returned {hash:?}, but the compact revision is {}", self.model.compacted)),
             };
         }
         let expected = self.model.hash_kv(self.model.revision);
         self.say(|| format!("hash {:08x}", hash.hash));
         match hash.hash == expected {
             true => Ok(()),
-            false => Err(format!("HashKV is {:08x}, the model says {expected:08x}", hash.hash)),
+            false => Err(format!("HashKV is {:08x}, expected {expected:08x}", hash.hash)),
         }
     }
 }

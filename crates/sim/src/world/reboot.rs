@@ -1,4 +1,4 @@
-//! Crashes, downtime, and what must be true when the member is back.
+//! Crashes and restarts the single member, and checks the recovered state.
 
 use super::{CLUSTER_ID, COMPACTION_PAUSE_MS, ELECTION_TICKS, MEMBER_ID, SEGMENT_BYTES, TICK_MS, TIMEOUT_MS, World};
 use crate::files;
@@ -13,17 +13,17 @@ use server::{Member, Output};
 use store::History as _;
 use store::lessor::CHECKPOINT_MS;
 
-/// Crashes in a row while the member comes up, at most.
+/// Maximum number of consecutive crashes during startup.
 const BOOT_CRASHES_MAX: u64 = 4;
 
 impl World {
-    /// The first start, on an empty disk.
+    /// Starts the member for the first time, on an empty disk.
     pub(super) fn start(&mut self) -> Result<(), String> {
         self.disk.crash_now();
         self.reboot(Crash::Keep)
     }
 
-    /// The first start; an armed crash may strike.
+    /// Starts the member for the first time, restarting it if a scheduled crash interrupts startup.
     pub(super) fn start_crashing(&mut self) -> Result<(), String> {
         match self.boot() {
             Ok(()) => self.come_back(),
@@ -53,7 +53,7 @@ impl World {
         let crashes = if self.plan.faults && self.rng.one_in(3) { self.rng.below(BOOT_CRASHES_MAX + 1) } else { 0 };
         for attempt in 0.. {
             if self.crash_at == Some(self.disk.operations()) {
-                // This was it.
+                // The sweep's scheduled crash has just occurred.
                 self.crash_at = None;
             }
             self.disk.reboot(crash);
@@ -67,18 +67,18 @@ impl World {
             match self.boot() {
                 Ok(()) => break,
                 Err(e) if self.disk.crashed() => {
-                    self.say(|| format!("crash while coming up: {e}"));
+                    self.say(|| format!("crash during startup: {e}"));
                     self.report.crashes += 1;
                     crash = self.draw_crash();
                     self.now_ms += self.rng.below(self.plan.downtime_ms + 1);
                 }
-                Err(e) => return Err(format!("the member does not come back: {e}")),
+                Err(e) => return Err(format!("the member failed to restart: {e}")),
             }
         }
         self.come_back()
     }
 
-    /// Arms the sweep's crash if it is still to come.
+    /// Schedules the sweep's crash if it has not occurred yet, and returns whether it was scheduled.
     pub(super) fn arm_sweep(&mut self) -> bool {
         let left = self.crash_at.and_then(|at| at.checked_sub(self.disk.operations()));
         match left {
@@ -96,9 +96,9 @@ impl World {
         Ok(())
     }
 
-    /// The state is everything acknowledged and some prefix of what was on its way; hub and watchers start anew.
+    /// Checks that the recovered state contains all acknowledged writes and a prefix of the pending ones, then restarts the watch hub and its clients.
     fn come_back(&mut self) -> Result<(), String> {
-        let member = self.member.as_mut().ok_or("no member")?;
+        let member = self.member.as_mut().ok_or("the member is not running")?;
         let applied = member.applied().clone();
         let mut outputs = Vec::new();
         member.take_outputs(&mut outputs);
@@ -123,20 +123,20 @@ impl World {
         let asked: Vec<_> = self.asked.drain(..).collect();
         let (model, survived) = match verdict::explain(&self.model, &asked, &evidence) {
             Ok(explained) => explained,
-            // The disk crashed again before the state could be looked at.
+            // The disk crashed again before the state could be read.
             Err(e) if self.disk.crashed() => {
                 self.asked = asked.into();
                 return self.died(&server::Fatal::new(e));
             }
             Err(e) => {
                 let (acknowledged, n) = (self.model.revision, asked.len());
-                let told = format!("{acknowledged} acknowledged, {n} on their way");
-                return Err(format!("after the crash nothing explains the state ({told}): {e}"));
+                let told = format!("revision {acknowledged} acknowledged, {n} operations pending");
+                return Err(format!("no valid execution explains the state after the crash ({told}): {e}"));
             }
         };
         (self.full, self.log_full_ms) = (false, None);
         self.model = model;
-        self.say(|| format!("{survived} of {} operations on their way survived", asked.len()));
+        self.say(|| format!("{survived} of {} pending operations survived", asked.len()));
         self.clocks.follow(&self.model, self.now_ms);
         let checkpointed_ms = Some(self.worked_ms).filter(|_| self.plan.lease_checkpoint);
         self.clocks.elected(self.now_ms, TICK_MS * ELECTION_TICKS, checkpointed_ms);

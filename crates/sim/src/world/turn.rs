@@ -1,4 +1,4 @@
-//! One turn of the member, and what must be true of everything that comes out of it.
+//! Runs one step of the single member and checks all of its outputs.
 
 use super::asks::Call;
 use super::{MEMBER_ID, TIMEOUT_MS, World};
@@ -9,14 +9,14 @@ use std::collections::BTreeMap;
 use store::Change;
 
 impl World {
-    /// Lets the member work and checks what comes out. A fatal error is a crash of the process.
+    /// Runs one step of the member and checks its outputs. A fatal error is treated as a process crash.
     pub(super) fn work(&mut self) -> Result<(), String> {
         if self.disk.crashed() {
-            // The member may have taken it for a failed defragmentation; but the power is gone.
-            return self.died(&Fatal::new("the power is gone"));
+            // Stop the member explicitly, because it may have treated the power loss as a nonfatal defragmentation error.
+            return self.died(&Fatal::new("simulated power loss"));
         }
         let now = self.now_ms;
-        let (Some(member), Some(log)) = (&mut self.member, &mut self.log) else { return Err("no member".into()) };
+        let (Some(member), Some(log)) = (&mut self.member, &mut self.log) else { return Err("the member is not running".into()) };
         member.tick(now);
         match member.turn_with(log) {
             Ok(()) => self.take_outputs(),
@@ -25,7 +25,7 @@ impl World {
     }
 
     fn take_outputs(&mut self) -> Result<(), String> {
-        let Some(member) = &mut self.member else { return Err("no member".into()) };
+        let Some(member) = &mut self.member else { return Err("the member is not running".into()) };
         let mut outputs = Vec::new();
         let newest = member.applied().clone();
         member.take_outputs(&mut outputs);
@@ -46,7 +46,7 @@ impl World {
         let before = self.model.lease_ids();
         self.model = match verdict::explain(&self.model, &asked, &evidence) {
             Ok((model, _)) => model,
-            // The state can't be looked at: what was answered is held against what comes back.
+            // The state is unreadable. Keep the responses and check them against the state recovered after the restart.
             Err(e) if self.disk.crashed() => {
                 self.asked = asked.into();
                 return self.died(&Fatal::new(e));
@@ -71,8 +71,7 @@ impl World {
         Ok(())
     }
 
-    /// Gives asked operations their answers and takes what was published aside. No answer may precede the
-    /// publication of what it tells.
+    /// Attaches responses to their pending operations and returns the published changes. Fails if a response precedes the publication of its revision.
     fn sort(&mut self, outputs: &mut Vec<Output<u64>>) -> Result<BTreeMap<i64, Change>, String> {
         let mut changes = BTreeMap::new();
         let mut published = self.model.revision;
@@ -85,11 +84,11 @@ impl World {
                 }
                 Output::Reply { ticket, result } => {
                     if let Some(revision) = result.as_ref().ok().and_then(header_revision).filter(|r| *r > published) {
-                        return Err(format!("{ticket} was answered at {revision}, published is only {published}"));
+                        return Err(format!("request {ticket} returned revision {revision}, but only {published} is published"));
                     }
                     match self.asked.iter_mut().find(|a| a.ticket == ticket) {
                         Some(asked) if asked.reply.is_none() => asked.reply = Some(result),
-                        Some(_) => return Err(format!("{ticket} is answered twice")),
+                        Some(_) => return Err(format!("request {ticket} got two responses")),
                         None => outputs.push(Output::Reply { ticket, result }),
                     }
                 }
@@ -99,7 +98,7 @@ impl World {
         Ok(changes)
     }
 
-    /// An operation went through the log; a physical compaction may still be waiting for its deletions.
+    /// Records the outcome of a verified operation. A physical compaction without a response stays pending until its deletions finish.
     fn answered(&mut self, asked: verdict::Asked) {
         let ticket = asked.ticket;
         match &asked.reply {
@@ -111,7 +110,7 @@ impl World {
             }
         }
         let reply = asked.reply.map(|r| r.map(|_| ()));
-        self.say(|| format!("answer {ticket}: {reply:?}"));
+        self.say(|| format!("response {ticket}: {reply:?}"));
     }
 
     pub(super) fn deliver(&mut self, output: Output<u64>) -> Result<(), String> {
@@ -126,7 +125,7 @@ impl World {
             }
             Output::Checkpoint(job) => {
                 if self.job.is_some() || self.done.is_some() {
-                    return Err("two checkpoints at once".into());
+                    return Err("a flush started while another was pending".into());
                 }
                 self.job = Some(job);
                 self.frozen = self.model.clone();
@@ -142,14 +141,14 @@ impl World {
             | Output::Forward { .. }
             | Output::AskVersions
             | Output::SendSnapshot { .. }
-            | Output::Replaced { .. } => Err("nobody was removed, and there is nobody else".into()),
+            | Output::Replaced { .. } => Err("unexpected output for a single-member cluster".into()),
         }
     }
 
     fn check_reply(&mut self, ticket: u64, result: Outcome) -> Result<(), String> {
-        let Some(call) = self.calls.remove(&ticket) else { return Err(format!("an answer to nobody: {ticket}")) };
-        self.say(|| format!("answer {ticket}: {result:?}"));
-        self.check_call(&call, &result).map_err(|e| format!("{ticket} {call:?} answered {result:?}: {e}"))
+        let Some(call) = self.calls.remove(&ticket) else { return Err(format!("response to unknown request {ticket}")) };
+        self.say(|| format!("response {ticket}: {result:?}"));
+        self.check_call(&call, &result).map_err(|e| format!("{ticket} {call:?} returned {result:?}: {e}"))
     }
 }
 

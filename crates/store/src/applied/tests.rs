@@ -1,4 +1,4 @@
-//! What ranges cost.
+//! Tests for the algorithmic cost of range reads.
 
 use super::*;
 use crate::index::Rev;
@@ -10,7 +10,7 @@ use std::path::Path;
 const KEYS: i64 = 300;
 const ROUNDS: i64 = 100;
 
-/// Keys with so many revisions that each look at an older one is a step in a tree, which is counted.
+/// Builds a store whose keys have enough revisions that each lookup at a past revision takes a tree search, which `floor_steps` counts.
 fn with_long_histories() -> Arc<Applied> {
     let disk = SimDisk::new(SimOptions { seed: 1, capacity: u64::MAX });
     let mut store = Store::open(disk.shared(), Path::new("/db"), Options::default()).unwrap();
@@ -25,7 +25,7 @@ fn with_long_histories() -> Arc<Applied> {
 fn a_stream_of_the_past_looks_at_each_key_a_few_times() {
     let applied = with_long_histories();
     let all = Bytes::from_static(&[0]);
-    // Without values there is nothing to read but the index.
+    // A keys-only range reads only the index.
     let r = pb::RangeRequest {
         key: all.clone(),
         range_end: all,
@@ -33,7 +33,7 @@ fn a_stream_of_the_past_looks_at_each_key_a_few_times() {
         keys_only: true,
         ..pb::RangeRequest::default()
     };
-    // Ascending keys are no order of their own: no chunk looks further than its end for it.
+    // Ascending key order is the default order, so requesting it must not make a chunk scan past its end.
     for (limit, sort_order) in [(0, 0), (KEYS - 20, 0), (0, 1), (KEYS - 20, 1)] {
         let r = pb::RangeRequest { limit, sort_order, ..r.clone() };
         let whole = applied.range(&r).unwrap();

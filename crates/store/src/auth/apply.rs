@@ -1,4 +1,4 @@
-//! What the log's requests about users and roles do: checks, errors and records are Go etcd's, in its order.
+//! Applies auth requests from the raft log. The checks, their order, the errors and the stored records match Go etcd.
 
 use super::legacy::stored;
 use super::permits::is_valid_range;
@@ -15,7 +15,7 @@ use tracing::info;
 
 type Done = Result<Reply, api::Error>;
 
-/// Whether only the root role may have it applied; others are checked where they are applied, or not at all.
+/// Returns whether the request requires the root role. Other requests are checked by their handlers, if at all.
 pub(crate) fn needs_admin(r: &pb::InternalRaftRequest) -> bool {
     r.auth_enable.is_some()
         || r.auth_disable.is_some()
@@ -33,7 +33,7 @@ pub(crate) fn needs_admin(r: &pb::InternalRaftRequest) -> bool {
 }
 
 impl Store {
-    /// Reads users and roles; a store that has never had any begins at the first revision.
+    /// Loads users and roles from the backend, and initializes the auth revision of a new store.
     pub(crate) fn restore_auth(&mut self) -> Result<(), Error> {
         self.s.auth = super::Auth::load(&self.s.backend)?;
         if self.s.auth.revision == 0 {
@@ -42,7 +42,7 @@ impl Store {
         Ok(())
     }
 
-    /// `None`: the request is none of these. `index` is the entry's.
+    /// Applies an auth request from the entry at raft `index`. Returns `None` if `r` is not an auth request.
     pub(crate) fn dispatch_auth(
         &mut self,
         r: pb::InternalRaftRequest,
@@ -95,7 +95,7 @@ impl Store {
         Some(self.s.header())
     }
 
-    /// The password was checked by the member that was asked; here the token gets its number, the same at all members.
+    /// Issues a token that is identical on all members. The member that received the request has already verified the password.
     fn authenticate(&mut self, r: &pb::InternalAuthenticateRequest, index: u64, effects: &mut Vec<Effect>) -> Done {
         if !self.s.auth.enabled {
             return Err(api::Error::AuthNotEnabled);
@@ -104,7 +104,7 @@ impl Store {
         if user.options.is_some_and(|options| options.no_password) {
             return Err(api::Error::AuthFailed);
         }
-        // The consistent index before the entry: that is what Go numbers tokens with.
+        // Like Go etcd, suffix the token with the consistent index before this entry.
         let token = format!("{}.{}", r.simple_token, index.saturating_sub(1));
         let auth_revision = self.s.auth.revision;
         effects.push(Effect::TokenAssigned { user: r.name.clone(), token: token.clone(), auth_revision });
@@ -206,7 +206,7 @@ impl Store {
             return Err(api::Error::RoleNotFound);
         }
         let at = user.roles.partition_point(|held| *held < role);
-        // What is held already is no change, and moves no revision.
+        // Granting a role that the user already has does not change the auth revision.
         if user.roles.get(at) != Some(&role) {
             user.roles.push(role.clone());
             user.roles.sort();
@@ -242,7 +242,7 @@ impl Store {
         Ok(Reply::AuthUserRevokeRole(pb::AuthUserRevokeRoleResponse { header: self.header_now() }))
     }
 
-    /// Of themselves users may ask.
+    /// Handles UserGet. Users without the root role may query only themselves.
     fn describe_user(&self, name: &str, claim: &Claim) -> Done {
         self.s.auth.check_admin(claim).or_else(|e| if name == claim.user { Ok(()) } else { Err(e) })?;
         let user = self.s.auth.user(name).ok_or(api::Error::UserNotFound)?;
@@ -290,7 +290,7 @@ impl Store {
         let mut role = self.known_role(&r.name)?;
         let permissions = &mut role.key_permission;
         let at = permissions.partition_point(|p| p.key < granted.key);
-        // Only the first permission with that key is looked at; a second one may come to be there twice.
+        // Like Go etcd, check only the first permission with this key, so later ones can be duplicated.
         match permissions.get_mut(at).filter(|p| p.key == granted.key && p.range_end == granted.range_end) {
             Some(there) => there.perm_type = granted.perm_type,
             None => {
@@ -330,7 +330,7 @@ impl Store {
         Ok(Reply::AuthRoleRevokePermission(pb::AuthRoleRevokePermissionResponse { header: self.header_now() }))
     }
 
-    /// Of the roles they hold users may ask.
+    /// Handles RoleGet. Users without the root role may query only the roles that they have.
     fn describe_role(&self, name: &str, claim: &Claim) -> Done {
         let held = self.s.auth.has_role(&claim.user, name);
         self.s.auth.check_admin(claim).or_else(|e| if held { Ok(()) } else { Err(e) })?;
@@ -349,13 +349,13 @@ impl Store {
         self.s.auth.roles.get(name).map(|role| Role::clone(role)).ok_or(api::Error::RoleNotFound)
     }
 
-    /// Users that hold the role.
+    /// Returns the users that have the role.
     fn holders(&self, role: &str) -> Vec<User> {
         let holds = |user: &&Arc<User>| user.roles.iter().any(|held| held == role);
         self.s.auth.users.values().filter(holds).map(|user| User::clone(user)).collect()
     }
 
-    /// A role changed, and with it what its holders may do.
+    /// Recomputes the effective permissions of all users that have the role.
     fn refresh_holders(&mut self, role: &str) {
         for user in self.holders(role) {
             self.refresh(&user);
@@ -388,13 +388,13 @@ impl Store {
     }
 }
 
-/// A copy that does not keep the log's entry.
+/// Returns a deep copy that does not keep the raft entry's buffer alive.
 fn owned(p: &Permission) -> Permission {
     let copy = |bytes: &Bytes| Bytes::copy_from_slice(bytes);
     Permission { perm_type: p.perm_type, key: copy(&p.key), range_end: copy(&p.range_end) }
 }
 
-/// Names come as text, from requests and from records that were checked when they were read.
+/// Converts a user or role name to a string. Names from requests and loaded records are already valid UTF-8.
 fn text(name: &Bytes) -> String {
     String::from_utf8_lossy(name).into_owned()
 }

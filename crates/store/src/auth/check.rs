@@ -1,5 +1,4 @@
-//! What a request of keys or leases needs (etcd `authApplierV3`): asked when it is applied, and when a read is answered.
-//! Whatever is inside a transaction needs what it would need alone.
+//! Permission checks for KV and lease requests (`authApplierV3` in Go etcd). They run when a write is applied or a read is served. An operation inside a txn needs the same permissions as on its own.
 
 use super::{Auth, Claim, Wish};
 use crate::applied::Applied;
@@ -10,26 +9,28 @@ use std::collections::BTreeSet;
 type Checked = Result<(), api::Error>;
 
 impl Applied {
-    /// Users and roles of this state.
+    /// Returns the users and roles of this state.
     pub fn auth(&self) -> &Auth {
         &self.auth
     }
 
+    /// Checks read permission for a Range request.
+    ///
     /// # Errors
-    /// As [`Auth::check`].
+    /// Same as [`Auth::check`].
     pub fn check_range(&self, claim: &Claim, r: &pb::RangeRequest) -> Checked {
         self.auth.check(claim, &r.key, &r.range_end, Wish::Read)
     }
 
-    /// A put needs the lease's other keys, too: who attaches a key must be able to revoke the lease.
+    /// Checks permissions for a Put. Attaching a key to a lease also requires write permission on the lease's other keys, because the caller must be able to revoke it.
     ///
     /// # Errors
-    /// As [`Auth::check`].
+    /// Same as [`Auth::check`].
     pub fn check_put(&self, claim: &Claim, r: &pb::PutRequest) -> Checked {
         self.check_one_put(claim, r, &mut BTreeSet::new())
     }
 
-    /// `passed`: leases that were looked at. A transaction may have a hundred thousand puts to one with as many keys.
+    /// Checks one put, skipping leases in `checked_leases`. This avoids quadratic cost when a txn has 100,000 puts on a lease with as many keys.
     fn check_one_put(&self, claim: &Claim, r: &pb::PutRequest, passed: &mut BTreeSet<i64>) -> Checked {
         self.auth.check(claim, &r.key, &[], Wish::Write)?;
         if !passed.contains(&r.lease) {
@@ -42,8 +43,10 @@ impl Applied {
         }
     }
 
+    /// Checks write permission for a DeleteRange request, and read permission if it sets `prev_kv`.
+    ///
     /// # Errors
-    /// As [`Auth::check`].
+    /// Same as [`Auth::check`].
     pub fn check_delete_range(&self, claim: &Claim, r: &pb::DeleteRangeRequest) -> Checked {
         self.auth.check(claim, &r.key, &r.range_end, Wish::Write)?;
         match r.prev_kv && !failpoint::mutant!("permissionForgotten") {
@@ -52,16 +55,16 @@ impl Applied {
         }
     }
 
-    /// All compares, and the operations of both branches.
+    /// Checks permissions for all compares of a txn and for the operations in both branches.
     ///
     /// # Errors
-    /// As [`Auth::check`].
+    /// Same as [`Auth::check`].
     pub fn check_txn(&self, claim: &Claim, r: &pb::TxnRequest) -> Checked {
         self.check_level(claim, r, &mut BTreeSet::new())
     }
 
     fn check_level(&self, claim: &Claim, r: &pb::TxnRequest, passed: &mut BTreeSet<i64>) -> Checked {
-        // Nested ones are looked at level by level: nothing is to be found where nobody asks.
+        // Skip the recursive walk when authentication is disabled.
         if !self.auth.is_enabled() {
             return Ok(());
         }
@@ -80,11 +83,10 @@ impl Applied {
         }
     }
 
-    /// Whether the claim's user may read or write all keys that are attached to the lease. A lease that is not there
-    /// has none.
+    /// Checks that the claim's user has `access` to every key attached to the lease. Succeeds if the lease does not exist.
     ///
     /// # Errors
-    /// As [`Auth::check`].
+    /// Same as [`Auth::check`].
     pub fn check_lease(&self, claim: &Claim, id: i64, wish: Wish) -> Checked {
         if self.auth.check_admin(claim).is_ok() {
             return Ok(());

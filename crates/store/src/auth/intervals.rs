@@ -1,20 +1,17 @@
-//! The intervals of keys that a user may read, or write: etcd's interval tree (etcd `pkg/adt`), as far as permissions
-//! need it.
+//! An interval tree for the key ranges that a user may read or write. It ports the parts of Go etcd's `pkg/adt` that permission checks need.
 //!
 //! ```text
 //!            [d, h) max m            a red-black tree by begin, then end;
-//!           /            \           max: the greatest end below and at the node
+//!           /            \           max: the greatest end in the subtree
 //!     [a, c) max e     [f, m) max m
 //! ```
 //!
-//! An empty bound is greater than every key. The shape of the tree matters: a question whose end is before its begin (a
-//! request may ask it) is answered by what the search happens to meet. All members must answer alike, Go etcd's too, so
-//! insertion and search take its steps.
+//! An empty bound is greater than every key. A request can contain an inverted range (end before begin), and the result then depends on the shape of the tree. All members must agree, including Go etcd members, so insertion and search follow Go etcd's algorithm exactly.
 
 use bytes::Bytes;
 use std::cmp::Ordering;
 
-/// The place of the node that is none: black, and its own child.
+/// Index of the sentinel node, which is black and is its own child.
 const NONE: usize = 0;
 
 #[derive(Clone, Debug, Default)]
@@ -23,7 +20,7 @@ struct Node {
     end: Bytes,
     max: Bytes,
     parent: usize,
-    /// Left, right.
+    /// Indexes of the left and right children.
     children: [usize; 2],
     red: bool,
 }
@@ -38,7 +35,7 @@ pub struct Intervals {
 const LEFT: usize = 0;
 const RIGHT: usize = 1;
 
-/// Keys by their bytes; the empty one last.
+/// Compares keys bytewise, except that the empty key sorts last.
 pub fn compare(a: &[u8], b: &[u8]) -> Ordering {
     match (a.is_empty(), b.is_empty()) {
         (false, false) => a.cmp(b),
@@ -46,7 +43,7 @@ pub fn compare(a: &[u8], b: &[u8]) -> Ordering {
     }
 }
 
-/// Where `[begin, end)` lies as seen from another interval: before it, across it, behind it.
+/// Returns `Less` if `[begin, end)` is before `other`, `Equal` if they overlap, and `Greater` if it is after.
 fn position(begin: &[u8], end: &[u8], other: (&[u8], &[u8])) -> Ordering {
     if compare(begin, other.0).is_lt() && compare(end, other.0).is_le() {
         return Ordering::Less;
@@ -57,7 +54,7 @@ fn position(begin: &[u8], end: &[u8], other: (&[u8], &[u8])) -> Ordering {
     }
 }
 
-/// The end of the interval that holds one key only.
+/// Returns the exclusive end of the interval that contains only `key`.
 pub fn point_end(key: &[u8]) -> Bytes {
     [key, &[0]].concat().into()
 }
@@ -91,7 +88,7 @@ impl Intervals {
         self.balance(new);
     }
 
-    /// Whether an interval, or several that touch, cover all of `[begin, end)`.
+    /// Returns whether the intervals cover all of `[begin, end)` without gaps.
     pub fn contains(&self, begin: &[u8], end: &[u8]) -> bool {
         let mut covered: Option<(&[u8], &[u8])> = None;
         let mut contiguous = true;
@@ -111,7 +108,7 @@ impl Intervals {
         contiguous && covered.is_some_and(inside)
     }
 
-    /// Whether the key is in any interval.
+    /// Returns whether any interval contains the key.
     pub fn holds(&self, key: &[u8]) -> bool {
         let (end, mut at) = (point_end(key), self.root);
         while at != NONE && position(key, &end, self.bounds(at)).is_ne() {
@@ -126,7 +123,7 @@ impl Intervals {
         (&self.nodes[at].begin, &self.nodes[at].end)
     }
 
-    /// Shows `see` the nodes across the interval, in order, until it has seen enough.
+    /// Calls `visitor` in order for each node that overlaps `query`, until it returns `false`.
     fn visit<'a>(&'a self, at: usize, of: (&[u8], &[u8]), see: &mut impl FnMut(&'a Node) -> bool) -> bool {
         if at == NONE {
             return true;
@@ -141,7 +138,7 @@ impl Intervals {
         }
     }
 
-    /// Brings the greatest end of a node and of those above it up to date.
+    /// Recomputes `max` for a node and its ancestors.
     fn update_max(&mut self, mut at: usize) {
         while at != NONE {
             let node = &self.nodes[at];
@@ -165,7 +162,7 @@ impl Intervals {
         if self.nodes[parent].children[LEFT] == at { LEFT } else { RIGHT }
     }
 
-    /// No red node has a red parent: Cormen's repair after an insertion.
+    /// Restores the red-black invariant after an insertion (`RB-INSERT-FIXUP` in Cormen et al.).
     fn balance(&mut self, mut at: usize) {
         while self.nodes[self.nodes[at].parent].red {
             let mut parent = self.nodes[at].parent;
@@ -192,7 +189,7 @@ impl Intervals {
         self.nodes[self.root].red = false;
     }
 
-    /// Lets the node sink to that side; its other child takes its place.
+    /// Rotates the node down toward `side`; its other child takes its position.
     fn rotate(&mut self, at: usize, side: usize) {
         let up = self.nodes[at].children[1 - side];
         if up == NONE {
@@ -224,7 +221,7 @@ impl Intervals {
 mod tests {
     use super::*;
 
-    /// The golden file's generator: etcd's own tree, asked the same (`testdata/auth/golden.go`).
+    /// Results of the same queries on Go etcd's interval tree, generated by `testdata/auth/golden.go`.
     const GOLDEN: &str = include_str!("../../testdata/auth/intervals.txt");
 
     struct Draw(u64);

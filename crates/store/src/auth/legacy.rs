@@ -1,18 +1,18 @@
-//! Passwords in the log: hashes today; before etcd 3.5 the passwords themselves.
+//! Passwords in raft entries. Entries carry a hash since etcd 3.5, and carried the plaintext password before.
 
 use super::Claim;
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
-/// bcrypt's default, as etcd's.
+/// The default bcrypt cost, as in Go etcd.
 const COST: u32 = 10;
-/// … and what it takes, bytes.
+/// Maximum password length that bcrypt accepts, in bytes.
 const PASSWORD_MAX: usize = 72;
 
-/// What is stored of a password. `index` is the entry's.
+/// Returns the password hash to store for the entry at raft `index`.
 ///
 /// # Errors
-/// The hash is no base64 (etcd says that a password was given for a user without one).
+/// Fails if the hash is not valid base64. Like Go etcd, the error then claims that a password was given for a user without one.
 pub fn stored(name: &str, password: &str, hashed: &str, index: u64) -> Result<Bytes, api::Error> {
     if !password.is_empty() && hashed.is_empty() {
         return hash(name, password, index);
@@ -20,7 +20,7 @@ pub fn stored(name: &str, password: &str, hashed: &str, index: u64) -> Result<By
     base64(hashed).map(Bytes::from).ok_or_else(no_password_user)
 }
 
-/// Go draws a salt here, so that each member stores another hash. Ours has to be the same wherever the entry is applied.
+/// Hashes a plaintext password with a salt derived from the entry, so that applying it is deterministic. Go etcd uses a random salt, so each member stores a different hash.
 fn hash(name: &str, password: &str, index: u64) -> Result<Bytes, api::Error> {
     if password.len() > PASSWORD_MAX {
         return Err(no_password_user());
@@ -36,7 +36,7 @@ pub fn no_password_user() -> api::Error {
     api::Error::Other("auth: authentication failed, password was given for no password user".into())
 }
 
-/// Go's `base64.StdEncoding`: padded, line breaks left out, spare bits not looked at.
+/// Decodes like Go's `base64.StdEncoding`: padding is required, and line breaks and unused trailing bits are ignored.
 fn base64(text: &str) -> Option<Vec<u8>> {
     let digits: Vec<u8> = text.bytes().filter(|b| !matches!(b, b'\r' | b'\n')).collect();
     let padding = digits.iter().rev().take_while(|b| **b == b'=').count();
@@ -61,7 +61,7 @@ fn digit(b: u8) -> Option<u32> {
 }
 
 impl Claim {
-    /// Of a request in the log.
+    /// Returns the identity in the header of a raft request.
     pub(crate) fn of(header: Option<&api::pb::etcdserverpb::RequestHeader>) -> Claim {
         header.map_or_else(Claim::default, |h| Claim { user: h.username.clone(), revision: h.auth_revision })
     }

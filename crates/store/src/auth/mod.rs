@@ -1,13 +1,16 @@
-//! Users, roles and permissions: who may do what (reference/semantics.md section 9).
+//! Users, roles and permission checks, following Go etcd's `server/auth/store.go`.
 //!
 //! ```text
-//! request of the log ─► apply.rs: users, roles, revision ─► Auth (immutable, in every Applied)
-//!                          └─► page store                    │
-//! a claim (user, revision) + a request ─► check.rs ◄─────────┘ permits.rs ─ intervals.rs
+//! raft log request ─► apply.rs: users, roles, revision ─► Auth (immutable, in every Applied)
+//!                        └─► backend                        │
+//! Claim (user, revision) + request ─► check.rs ◄────────────┘ range_perms.rs ─ intervals.rs
 //! ```
 //!
-//! Invariants: what is decided here depends on the state and on the claim only, equally at every member, Go etcd's too;
-//! records in the page store are Go's bytes; every change of a user or a role moves the revision on by one.
+//! Invariants:
+//!
+//! - Decisions depend only on the state and the claim, and are the same on every member, including Go etcd members.
+//! - Backend records are byte-identical to Go etcd's.
+//! - Every change to a user or role increments the auth revision by one.
 
 mod apply;
 mod check;
@@ -27,39 +30,39 @@ use permits::Permits;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The user that may do everything, and cannot be deleted while authentication is enabled …
+/// Name of the superuser, which cannot be deleted while authentication is enabled.
 const ROOT_USER: &str = "root";
-/// … because of this role.
+/// Name of the role that grants all permissions.
 const ROOT_ROLE: &str = "root";
 
 const ENABLED: &[u8] = b"authEnabled";
 const REVISION: &[u8] = b"authRevision";
-/// The revision of a store without users and roles.
+/// Auth revision of a store that has never had users or roles.
 const FIRST_REVISION: u64 = 1;
 
-/// As whom a request is made; the default is nobody.
+/// The identity under which a request runs (`AuthInfo` in Go etcd). The default is anonymous.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Claim {
     pub user: String,
-    /// The revision of users and roles that the claim rests on; 0 for nobody's.
+    /// Auth revision at which the identity was established, or 0 if anonymous.
     pub revision: u64,
 }
 
-/// What a key is wanted for.
+/// The kind of access that a request needs to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wish {
     Read,
     Write,
 }
 
-/// Users and roles of one state. Cheap to clone.
+/// The users and roles of one applied state. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Auth {
     enabled: bool,
     revision: u64,
     users: Arc<BTreeMap<String, Arc<authpb::User>>>,
     roles: Arc<BTreeMap<String, Arc<authpb::Role>>>,
-    /// What follows from both.
+    /// Effective key permissions of each user, derived from `users` and `roles`.
     permits: Arc<BTreeMap<String, Arc<Permits>>>,
     /// For each user, the auth revision since which this member knows the password to be unchanged. It is kept in memory
     /// only and differs between members, so applying an entry must not depend on it.
@@ -67,12 +70,12 @@ pub struct Auth {
 }
 
 impl Auth {
-    /// Whether permissions are asked for at all.
+    /// Returns whether authentication is enabled.
     pub fn is_enabled(&self) -> bool {
         self.enabled
     }
 
-    /// Moves on with every change.
+    /// Returns the auth revision, which increases with every change to users or roles.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -81,17 +84,17 @@ impl Auth {
         self.users.get(name).map(Arc::as_ref)
     }
 
-    /// All users, by name.
+    /// Returns all users, ordered by name.
     pub fn users(&self) -> impl Iterator<Item = &authpb::User> {
         self.users.values().map(Arc::as_ref)
     }
 
-    /// All roles, by name.
+    /// Returns all roles, ordered by name.
     pub fn roles(&self) -> impl Iterator<Item = &authpb::Role> {
         self.roles.values().map(Arc::as_ref)
     }
 
-    /// The claim of the root user, for what a member does on its own account; nobody's while there is no need of one.
+    /// Returns the identity for the member's internal requests: root, or anonymous if authentication is disabled.
     pub fn root_claim(&self) -> Claim {
         match self.enabled {
             true => Claim { user: ROOT_USER.into(), revision: self.revision },
@@ -99,10 +102,10 @@ impl Auth {
         }
     }
 
-    /// Whether the claim's user may read or write the key, or all keys up to `range_end`.
+    /// Checks that the claim's user has `access` to `key`, or to all keys in `[key, range_end)`.
     ///
     /// # Errors
-    /// Nobody claims; the claim is older than the last change; the user may not, or is gone.
+    /// `UserEmpty` if the claim is anonymous, `AuthOldRevision` if it predates the last auth change, and `PermissionDenied` if the user lacks the permission or does not exist.
     pub fn check(&self, claim: &Claim, key: &[u8], range_end: &[u8], wish: Wish) -> Result<(), api::Error> {
         if !self.enabled {
             return Ok(());
@@ -121,10 +124,10 @@ impl Auth {
         }
     }
 
-    /// Whether the claim's user may do everything. The claim's age does not matter.
+    /// Checks that the claim's user has the root role. The claim's revision is ignored.
     ///
     /// # Errors
-    /// Nobody claims; the user is gone, or lacks the root role.
+    /// `UserEmpty` if the claim is anonymous, `UserNotFound` if the user does not exist, and `PermissionDenied` if the user lacks the root role.
     pub fn check_admin(&self, claim: &Claim) -> Result<(), api::Error> {
         if !self.enabled {
             return Ok(());
@@ -143,7 +146,7 @@ impl Auth {
         self.user(user).is_some_and(|user| user.roles.iter().any(|r| r == role))
     }
 
-    /// Reads everything back.
+    /// Loads the auth state from the backend.
     pub(crate) fn load(backend: &Backend) -> Result<Auth, Error> {
         let number = |v: Bytes| v.as_ref().try_into().ok().map(u64::from_be_bytes);
         let mut auth = Auth {
@@ -174,7 +177,7 @@ fn load<T: api::wire::Message>(
 ) -> Result<Loaded<T>, Error> {
     let mut loaded = BTreeMap::new();
     for (_, value) in backend.pairs(bucket)? {
-        // From a slice, so that its fields are copied: they must not keep a page.
+        // Decode from a slice so that the fields are copied and do not keep the backend page in memory.
         let item: T = api::wire::decode_stored(&value[..]).map_err(|e| crate::store::bad(bucket, &e))?;
         let name = String::from_utf8(name(&item).to_vec()).map_err(|e| crate::store::bad(bucket, &e))?;
         loaded.insert(name, Arc::new(item));
@@ -182,7 +185,7 @@ fn load<T: api::wire::Message>(
     Ok(loaded)
 }
 
-/// A user's roles are sorted, so that one can be looked for.
+/// Returns whether the user has the root role. Uses binary search, because a user's roles are sorted.
 fn has_root_role(user: &authpb::User) -> bool {
     let at = user.roles.partition_point(|role| role.as_str() < ROOT_ROLE);
     user.roles.get(at).is_some_and(|role| role == ROOT_ROLE)

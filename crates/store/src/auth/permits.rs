@@ -1,22 +1,22 @@
-//! What a user's roles add up to: the keys that may be read, and those that may be written.
+//! A user's effective permissions: the key ranges that the user's roles allow reading and writing.
 
 use super::Wish;
 use super::intervals::{Intervals, compare, point_end};
 use api::pb::authpb::{Permission, permission::Type};
 use bytes::Bytes;
 
-/// All permissions of a user's roles together.
+/// The merged permissions of all of a user's roles.
 #[derive(Clone, Debug, Default)]
 pub struct Permits {
     read: Intervals,
     write: Intervals,
 }
 
-/// "From the key on", in requests and permissions.
+/// The `range_end` that means all keys greater than or equal to `key`.
 const OPEN_END: &[u8] = &[0];
 
 impl Permits {
-    /// In the order of the roles, and of a role's permissions: it shapes the trees.
+    /// Merges permissions. They must be passed in stored order, role by role, because insertion order determines the shape of the interval trees.
     pub fn of<'a>(permissions: impl Iterator<Item = &'a Permission>) -> Permits {
         let mut permits = Permits::default();
         for permission in permissions {
@@ -28,14 +28,14 @@ impl Permits {
                     permits.read.insert(begin.clone(), end.clone());
                     permits.write.insert(begin, end);
                 }
-                // A kind of permission that this release does not know permits nothing.
+                // An unknown permission type grants nothing.
                 Err(_) => {}
             }
         }
         permits
     }
 
-    /// Whether the key, or all keys up to `range_end`, may be read or written.
+    /// Returns whether `access` is allowed to `key`, or to all keys in `[key, range_end)`.
     pub fn allow(&self, key: &[u8], range_end: &[u8], wish: Wish) -> bool {
         let intervals = match wish {
             Wish::Read => &self.read,
@@ -49,7 +49,7 @@ impl Permits {
     }
 }
 
-/// The keys of a permission; an empty end is behind all of them.
+/// Returns the key interval of a permission. An empty end means unbounded.
 fn interval(permission: &Permission) -> (Bytes, Bytes) {
     let key = permission.key.clone();
     match permission.range_end.as_ref() {
@@ -59,7 +59,7 @@ fn interval(permission: &Permission) -> (Bytes, Bytes) {
     }
 }
 
-/// Whether a permission may be granted for these keys.
+/// Returns whether the key range is valid for a permission grant.
 pub fn is_valid_range(key: &[u8], range_end: &[u8]) -> bool {
     !key.is_empty() && (range_end.is_empty() || range_end == OPEN_END || compare(key, range_end).is_lt())
 }

@@ -1,17 +1,15 @@
-//! Go's `sort.Sort` (a pattern-defeating quicksort), which is not stable: of a role's permissions with one key it decides
-//! which comes first, and so which one the next grant finds. All members must agree on that, Go etcd's too, so
-//! elements are moved in its order.
+//! A port of Go's `sort.Sort` (pattern-defeating quicksort). The sort is unstable, and the order of a role's permissions with equal keys determines which one the next grant updates. All members must agree, including Go etcd members, so this code moves elements exactly as Go does.
 
-/// Below so many elements they are inserted one by one.
+/// Maximum slice length for which insertion sort is used.
 const INSERTION_MAX: usize = 12;
-/// From so many on the pivot is a median of medians, and a few that are out of order are put in their places.
+/// Minimum slice length for a median-of-medians pivot and for partial insertion sort.
 const LONG: usize = 50;
-/// Comparisons that choose a pivot, at most.
+/// Maximum number of swaps while choosing a pivot. Reaching it suggests descending input.
 const SWAPS_MAX: usize = 12;
-/// Elements out of order that a nearly sorted slice may have.
+/// Maximum number of out-of-order pairs that partial insertion sort fixes.
 const MISPLACED_MAX: usize = 5;
 
-/// What choosing a pivot saw of the order.
+/// The input order suggested by the pivot samples.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Hint {
     Unknown,
@@ -19,7 +17,7 @@ enum Hint {
     Decreasing,
 }
 
-/// Sorts as Go does.
+/// Sorts `items` into the same order as Go's `sort.Sort`.
 pub fn sort<T>(items: &mut [T], less: impl Fn(&T, &T) -> bool) {
     let (length, limit) = (items.len(), bits(items.len()));
     Sorting { items, less }.sort(0, length, limit);
@@ -39,7 +37,7 @@ impl<T, L: Fn(&T, &T) -> bool> Sorting<'_, T, L> {
         (self.less)(&self.items[i], &self.items[j])
     }
 
-    /// Sorts from `a` up to `b`.
+    /// Sorts `items[a..b]`.
     fn sort(&mut self, mut a: usize, mut b: usize, mut limit: u32) {
         let (mut balanced, mut partitioned) = (true, true);
         while b - a > INSERTION_MAX {
@@ -117,7 +115,7 @@ impl<T, L: Fn(&T, &T) -> bool> Sorting<'_, T, L> {
         }
     }
 
-    /// Smaller ones to the left of the pivot, others to its right; whether they were already.
+    /// Moves smaller elements to the left of the pivot and the rest to its right. Returns the pivot's new index and whether the slice was already partitioned.
     fn partition(&mut self, a: usize, b: usize, pivot: usize) -> (usize, bool) {
         self.items.swap(a, pivot);
         let (mut i, mut j) = self.narrow(a, a + 1, b - 1);
@@ -133,7 +131,7 @@ impl<T, L: Fn(&T, &T) -> bool> Sorting<'_, T, L> {
         (j, false)
     }
 
-    /// Steps over what is on its side of the pivot at `a` already.
+    /// Moves `i` and `j` inward past elements that are already on the correct side of the pivot at `a`.
     fn narrow(&self, a: usize, mut i: usize, mut j: usize) -> (usize, usize) {
         while i <= j && self.less(i, a) {
             i += 1;
@@ -144,7 +142,7 @@ impl<T, L: Fn(&T, &T) -> bool> Sorting<'_, T, L> {
         (i, j)
     }
 
-    /// Those equal to the pivot first, then the greater ones; none is smaller. Answers where the second begin.
+    /// Partitions into elements equal to the pivot followed by greater ones, and returns the index of the first greater one. No element may be smaller than the pivot.
     fn partition_equal(&mut self, a: usize, b: usize, pivot: usize) -> usize {
         self.items.swap(a, pivot);
         let (mut i, mut j) = (a + 1, b - 1);
@@ -163,7 +161,7 @@ impl<T, L: Fn(&T, &T) -> bool> Sorting<'_, T, L> {
         }
     }
 
-    /// Sorts what has only a few elements out of order; false: it has more.
+    /// Sorts a slice with only a few misplaced elements. Returns `false` if there are too many.
     fn sort_nearly_sorted(&mut self, a: usize, b: usize) -> bool {
         let mut i = a + 1;
         for _ in 0..MISPLACED_MAX {
@@ -201,7 +199,7 @@ impl<T, L: Fn(&T, &T) -> bool> Sorting<'_, T, L> {
         }
     }
 
-    /// Scatters some elements, by numbers that depend on the length only.
+    /// Swaps a few elements pseudo-randomly, seeded by the length, to avoid unbalanced partitions.
     fn break_patterns(&mut self, a: usize, b: usize) {
         let length = b - a;
         let mut random = length as u64;
@@ -211,7 +209,7 @@ impl<T, L: Fn(&T, &T) -> bool> Sorting<'_, T, L> {
             random ^= random << 13;
             random ^= random >> 7;
             random ^= random << 17;
-            let other = usize::try_from(random & mask).expect("below twice the length");
+            let other = usize::try_from(random & mask).expect("the masked value is less than twice the length");
             self.items.swap(at, a + if other >= length { other - length } else { other });
         }
     }
@@ -252,10 +250,10 @@ impl<T, L: Fn(&T, &T) -> bool> Sorting<'_, T, L> {
 mod tests {
     use super::*;
 
-    /// Made by Go's `sort.Sort` (`testdata/auth/golden.go`).
+    /// Expected results from Go's `sort.Sort`, generated by `testdata/auth/golden.go`.
     const GOLDEN: &str = include_str!("../../testdata/auth/sort.txt");
 
-    /// Appends and sorts again and again, as grants do, with few different keys; what comes of it, as a sum.
+    /// Repeatedly appends and sorts elements with many duplicate keys, as grants do. Returns a checksum of the final order.
     fn sum(seed: u64, length: u64) -> u64 {
         let mut state = seed;
         let mut draw = |n: u64| {

@@ -1,24 +1,22 @@
-//! A node's values or children: an array of which a copy shares all but what it changes.
+//! A copy-on-write array for a node's values or children. A clone shares all elements except those that it changes.
 //!
-//! Copying 48 reference-counted elements means touching 48 cache lines that are elsewhere. A copy of a column touches one,
-//! and clones the element that changes; when too many have changed, one full copy is made and pays for them all.
+//! Cloning 48 reference-counted elements touches 48 scattered cache lines. Cloning a column touches one, and a write clones only the changed element. Once too many have changed, the column makes one full copy, amortized over those writes.
 //!
-//! What was there before a change stays in the shared array, and with a child all that was below it. So only few may
-//! have changed, and of a short column none: a root with two children would keep a whole tree of former times.
+//! A replaced element, and for a child its whole subtree, stays alive in the shared array. Only a few elements may therefore be overridden, and none in a short column. Otherwise a root with two children could retain an entire old tree.
 
 use super::make_room;
 use std::sync::Arc;
 
-/// Elements that a column grows by.
+/// Number of elements by which a column's capacity grows.
 const ROOM: usize = 8;
-/// One of so many elements may have changed beside the base.
+/// At most one in this many elements may be overridden before the shared base is copied.
 const CHANGED_SHARE: usize = 8;
 
-/// An array with cheap copies.
+/// An array that is cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Column<T> {
     base: Arc<Vec<T>>,
-    /// What holds instead of the base's element, which is shared; in no order, each once.
+    /// Overrides of elements in the shared base, as unordered `(index, value)` pairs with unique indexes.
     changed: Vec<(u8, T)>,
 }
 
@@ -35,7 +33,7 @@ impl<T> From<Vec<T>> for Column<T> {
 }
 
 impl<T> Column<T> {
-    /// The elements that would be dropped with it, in no order; replaced ones too.
+    /// Returns the elements that no clone shares, including overridden ones, in no particular order.
     pub fn into_own(self) -> impl Iterator<Item = T> {
         Arc::into_inner(self.base).into_iter().flatten().chain(self.changed.into_iter().map(|(_, element)| element))
     }
@@ -46,8 +44,10 @@ impl<T: Clone> Column<T> {
         self.base.len()
     }
 
+    /// Returns the element at index `at`.
+    ///
     /// # Panics
-    /// If there is no such element.
+    /// Panics if `at` is out of bounds.
     pub fn get(&self, at: usize) -> &T {
         match self.changed.iter().find(|(i, _)| usize::from(*i) == at) {
             Some((_, element)) => element,
@@ -55,10 +55,10 @@ impl<T: Clone> Column<T> {
         }
     }
 
-    /// The element, to be changed.
+    /// Returns a mutable reference to the element at index `at`, cloning it if it is shared.
     ///
     /// # Panics
-    /// If there is no such element.
+    /// Panics if `at` is out of bounds.
     pub fn get_mut(&mut self, at: usize) -> &mut T {
         let known = self.changed.iter().position(|(i, _)| usize::from(*i) == at);
         if let Some(known) = known {
@@ -67,13 +67,13 @@ impl<T: Clone> Column<T> {
         if self.changed.len() >= self.base.len() / CHANGED_SHARE || Arc::get_mut(&mut self.base).is_some() {
             return &mut self.all()[at];
         }
-        // A node has at most 66 elements.
+        // The index fits in `u8`, because a node has at most 66 elements.
         self.changed.push((at as u8, self.base[at].clone()));
         let last = self.changed.len() - 1;
         &mut self.changed[last].1
     }
 
-    /// All elements, nobody else's.
+    /// Returns all elements as an exclusively owned vector, copying the base if it is shared.
     pub fn all(&mut self) -> &mut Vec<T> {
         let base = Arc::make_mut(&mut self.base);
         for (at, element) in std::mem::take(&mut self.changed) {
@@ -98,7 +98,7 @@ mod tests {
         let element = Arc::new(0);
         let mut column = Column::from(vec![element.clone(); 60]);
         let before = column.clone();
-        assert_eq!(Arc::strong_count(&element), 61, "copies clone no element");
+        assert_eq!(Arc::strong_count(&element), 61, "cloning a column must not clone its elements");
         let few = 60 / CHANGED_SHARE;
         for at in 0..few {
             *column.get_mut(at) = Arc::new(at);
@@ -107,7 +107,7 @@ mod tests {
         assert_eq!(Arc::strong_count(&element), 61);
         let middle = column.clone();
         *column.get_mut(50) = Arc::new(7);
-        assert_eq!(Arc::strong_count(&element), 61 + 60 - few - 1, "one full copy for many changes");
+        assert_eq!(Arc::strong_count(&element), 61 + 60 - few - 1, "exceeding the override limit must make one full copy");
         *column.get_mut(51) = Arc::new(8);
         let all = |column: &Column<Arc<usize>>| (0..column.len()).map(|at| **column.get(at)).collect::<Vec<_>>();
         assert!(all(&before).iter().all(|n| *n == 0));

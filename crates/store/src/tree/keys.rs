@@ -1,17 +1,17 @@
-//! A node's keys, ascending.
+//! Storage for the sorted keys of a tree node.
 
 use super::{make_room, split_off};
 use std::cmp::Ordering;
 use std::fmt::Debug;
 
-/// Keys that a node grows by.
+/// Number of keys by which a node's capacity grows.
 const ROOM: usize = 8;
-/// Bytes of a key beyond which no room is kept for others like it.
+/// Cap on the key length, in bytes, used to estimate how much spare capacity to reserve.
 const LONG: usize = 512;
 
-/// Ascending keys, each once.
+/// A sorted sequence of unique keys.
 pub trait Keys: Clone + Debug + Default {
-    /// What is looked up.
+    /// The borrowed key type used for lookups.
     type Key: ?Sized + Ord;
 
     fn len(&self) -> usize;
@@ -21,7 +21,7 @@ pub trait Keys: Clone + Debug + Default {
     fn split_off(&mut self, at: usize) -> Self;
     fn append(&mut self, greater: &Self);
 
-    /// Where the key is, or where it would be.
+    /// Returns `Ok` with the index of the key, or `Err` with its insertion position.
     fn search(&self, key: &Self::Key) -> Result<usize, usize> {
         let (mut from, mut to) = (0, self.len());
         while from < to {
@@ -35,12 +35,12 @@ pub trait Keys: Clone + Debug + Default {
         Err(from)
     }
 
-    /// Keys below `key`.
+    /// Returns the number of keys less than `key`.
     fn below(&self, key: &Self::Key) -> usize {
         self.search(key).unwrap_or_else(|at| at)
     }
 
-    /// Keys at or below `key`.
+    /// Returns the number of keys less than or equal to `key`.
     fn up_to(&self, key: &Self::Key) -> usize {
         self.search(key).map_or_else(|at| at, |at| at + 1)
     }
@@ -75,7 +75,7 @@ impl<T: Ord + Clone + Debug> Keys for Vec<T> {
     }
 }
 
-/// Byte strings, one after the other: no allocation and no pointer a key, and a search stays in a few cache lines.
+/// Byte strings stored contiguously. Keys need no allocation or pointer of their own, and a search touches few cache lines.
 ///
 /// ```text
 /// bytes: f o o f o o d g o      ends: 3 7 9

@@ -1,4 +1,4 @@
-//! The same events for many watchers: one list, encoded once, however many streams and watchers are told of it.
+//! Event lists shared by many watchers. Each list is encoded once, regardless of how many streams and watchers receive it.
 
 use api::pb::etcdserverpb as pb;
 use api::pb::mvccpb;
@@ -7,21 +7,20 @@ use prost::Message as _;
 use prost::encoding::message;
 use std::sync::{Arc, OnceLock};
 
-/// Events of one revision, or of a piece of history, as a watcher sees them.
+/// The events of one revision or one history read, filtered for a watcher.
 #[derive(Debug)]
 pub struct Events {
-    /// One of the two is there from the start, and the first who asks makes the other of it. Keys and values of the present are shared
-    /// with others; the past is one block, so that whoever lets go of it last has not thousands to free.
+    /// Either `list` or `encoded` is set at construction, and the other is derived on first use. Live events start as a list that shares its keys and values. Historical events start as one encoded buffer, so that dropping them does not free thousands of allocations.
     list: OnceLock<Vec<mvccpb::Event>>,
     encoded: OnceLock<Bytes>,
     len: usize,
     bytes: usize,
 }
 
-/// The number of a `WatchResponse`'s field `events`.
+/// Protobuf field number of `WatchResponse.events`.
 const EVENTS: u32 = 11;
 
-/// Events that are encoded as they come.
+/// Encodes events incrementally into one buffer.
 #[derive(Default)]
 pub(super) struct Encoder {
     out: Vec<u8>,
@@ -45,7 +44,7 @@ impl Encoder {
     }
 }
 
-/// What events take in memory.
+/// Returns the memory used by the events, including keys and values, in bytes.
 pub(super) fn bytes_of(events: &[mvccpb::Event]) -> usize {
     let kv = |kv: &mvccpb::KeyValue| kv.key.len() + kv.value.len();
     let event =
@@ -59,16 +58,16 @@ impl Events {
     }
 
     pub(super) fn to_vec(&self) -> Vec<mvccpb::Event> {
-        let decode = || pb::WatchResponse::decode(self.encoded().clone()).expect("they were encoded here").events;
+        let decode = || pb::WatchResponse::decode(self.encoded().clone()).expect("events encoded by this module must decode").events;
         self.list.get_or_init(decode).clone()
     }
 
-    /// What they take in memory.
+    /// Returns the memory used by the events, in bytes.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// … without keys and values, which may be there for others anyway.
+    /// Returns the memory used by the events in bytes, excluding keys and values, which may be shared.
     pub(super) fn list_bytes(&self) -> usize {
         self.len * size_of::<mvccpb::Event>()
     }
@@ -77,10 +76,10 @@ impl Events {
         self.len
     }
 
-    /// The field `events` of a `WatchResponse`, its last one.
+    /// Returns the encoded `events` field, which is the last field of a `WatchResponse`.
     pub fn encoded(&self) -> &Bytes {
         self.encoded.get_or_init(|| {
-            let list = self.list.get().expect("one of the two is there");
+            let list = self.list.get().expect("either the list or the encoded form is set");
             let mut out = Vec::with_capacity(message::encoded_len_repeated(EVENTS, list));
             message::encode_repeated(EVENTS, list, &mut out);
             out.into()
@@ -88,22 +87,22 @@ impl Events {
     }
 }
 
-/// A response each for some watchers of one stream, alike but for the watcher's id.
+/// Responses for several watchers of one stream that differ only in the watch ID.
 #[derive(Clone, Debug)]
 pub struct Burst {
     pub header: pb::ResponseHeader,
-    /// Never empty.
+    /// IDs of the watchers that receive the events. Never empty.
     pub watch_ids: Vec<i64>,
     pub events: Arc<Events>,
 }
 
 impl Burst {
-    /// How many.
+    /// Returns the number of responses.
     pub fn count(&self) -> usize {
         self.watch_ids.len()
     }
 
-    /// One by one, in order.
+    /// Expands the burst into one response per watcher, in order.
     pub fn responses(&self) -> impl Iterator<Item = pb::WatchResponse> {
         self.watch_ids.iter().map(|&watch_id| pb::WatchResponse {
             header: Some(self.header),

@@ -1,4 +1,4 @@
-//! Reading the past for watchers that are behind: one scan serves many.
+//! History reads that catch up unsynced watchers. One scan serves many watchers.
 
 use super::burst::Encoder;
 use super::hub::WatcherId;
@@ -8,67 +8,65 @@ use crate::{Change, Error, Event, History, Pace, Prev};
 use std::cell::Cell;
 use std::sync::Arc;
 
-/// What finding a previous value costs, as bytes: a page.
+/// Cost reported to the yield hook for looking up a previous value, in bytes: one page.
 const FIND: usize = 4 << 10;
-/// Revisions that the present may gain on a read before that hurries: the first one that is read may be a large one.
+/// Number of revisions by which writes may outpace a history read before it stops yielding. This allows for a large first revision.
 const HEAD_START: i64 = 8;
-/// A read gives way while it is so many times as fast as the present …
+/// A history read yields only while it reads revisions at least this many times faster than they are written.
 const LEAD: i64 = 2;
-/// … and one for watchers that differ: the same past may take several reads, and the hub a while with each.
+/// Like `MIN_SPEEDUP`, for watchers with different filters or start revisions. It is higher because the same revisions may need several reads, each with extra work in the hub.
 const LEAD_OF_CROWDS: i64 = 16;
 
-/// A read for a reader thread.
+/// A history read for a group of unsynced watchers, to be run on a background thread.
 #[derive(Clone, Debug, PartialEq)]
 pub struct HistoryJob {
     pub(super) watchers: Vec<WatcherId>,
     pub(super) from: i64,
-    /// Some watcher wants previous values.
+    /// Whether any of the watchers requested previous values.
     pub(super) prev: bool,
-    /// The first watcher's. Only one: whether the others' streams still have room, the hub knows.
+    /// The first watcher's filter. Events are pre-encoded only for this one, because only the hub knows whether the other outboxes still have capacity.
     pub(super) sight: Sight,
-    /// All of them begin at `from`, and have that sight.
+    /// Whether all watchers start at `from` and have the same filter.
     pub(super) alike: bool,
 }
 
-/// What a read found.
+/// The result of a history read.
 #[derive(Clone, Debug)]
 pub struct HistoryResult {
     pub(super) watchers: Vec<WatcherId>,
-    /// Empty where `seen` serves all watchers.
+    /// The unfiltered changes. Empty if `events` serves all watchers.
     pub(super) changes: Vec<Change>,
-    /// All of them as the first watcher sees them, encoded: neither the hub nor a network thread has time to spare.
+    /// The events that match the first watcher's filter, pre-encoded to keep that work off the hub and the network threads.
     pub(super) seen: Arc<Events>,
     pub(super) sight: Sight,
-    /// The changes are complete up to here.
+    /// Last revision that the read covers completely.
     pub(super) covered: i64,
-    /// The state's revision when it was read.
+    /// The store's revision at the time of the read.
     pub(super) revision: i64,
     pub(super) compact_revision: i64,
     gives_way_until: i64,
 }
 
 impl HistoryResult {
-    /// Up to which present revision the reader may still give way, in what it does before its next read: freeing the state that it has
-    /// looked at takes longer than reading did, where many keys were written meanwhile. No limit if the watchers have caught up.
+    /// Returns the store revision up to which the reader may keep yielding before its next read, or `i64::MAX` if the watchers have caught up. This matters because, after many writes, freeing the state that was read takes longer than the read.
     pub fn gives_way_until(&self) -> i64 {
         self.gives_way_until
     }
 }
 
 impl HistoryJob {
-    /// Reads a bounded piece of history.
+    /// Reads a bounded batch of history.
     ///
     /// # Errors
-    /// The page store failed.
+    /// Fails if a backend read fails.
     pub fn run(self, history: &dyn History) -> Result<HistoryResult, Error> {
         self.run_paced(history, &|_| (), &|| history.revision())
     }
 
-    /// The same, at the pace of others, as long as it is well faster than the `present` revision: a watcher that loses ground never
-    /// catches up, and ends at the next compaction.
+    /// Like `run`, but calls `yield_hook` as long as the read advances much faster than `current_revision`. It stops yielding otherwise, because a watcher that falls further behind never catches up and is canceled by the next compaction.
     ///
     /// # Errors
-    /// The page store failed.
+    /// Fails if a backend read fails.
     pub fn run_paced(
         self,
         history: &dyn History,
@@ -94,7 +92,7 @@ impl HistoryJob {
             }
             let event = if self.prev { with_prev(history, event, pace)? } else { event };
             if is_seen {
-                seen.push(&self.sight.present(&event).expect("previous values were looked for, if it wants them"));
+                seen.push(&self.sight.present(&event).expect("previous values are loaded if the filter requests them"));
             }
             for_others.extend((!self.alike).then_some(event));
             Ok(())
@@ -116,8 +114,7 @@ fn with_prev(history: &dyn History, event: Event, pace: Pace<'_>) -> Result<Even
         return Ok(event);
     }
     let created = matches!(event, Event::Put { .. }) && kv.create_revision == kv.mod_revision;
-    // As Go, which asks for nothing when a put made the key, even if one revision ago it had been there, too: a
-    // transaction may delete and put it.
+    // Like Go etcd, report no previous value for a put that created the key, even if the same txn deleted an earlier version.
     let prev = match created {
         true => Prev::None,
         false => history.value_at(&kv.key, kv.mod_revision - 1)?.map_or(Prev::None, Prev::Some),

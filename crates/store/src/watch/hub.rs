@@ -1,4 +1,4 @@
-//! The hub itself.
+//! The watch hub's state machine: handles watch requests and delivers events.
 
 use super::burst::{Burst, Events, bytes_of};
 use super::history::{HistoryJob, HistoryResult};
@@ -12,30 +12,29 @@ use pb::watch_request::RequestUnion;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A stream, as the driver numbers it.
+/// Identifier of a watch stream, assigned by the runtime.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StreamId(pub u64);
 
-/// A watcher: its stream and its id there.
+/// Identifies a watcher by its stream and its watch ID within that stream.
 pub(super) type WatcherId = (StreamId, i64);
 
-/// What the hub begins with.
+/// Configuration and initial state of the watch hub.
 #[derive(Clone, Copy, Debug)]
 pub struct Config {
     pub member_id: u64,
     pub cluster_id: u64,
-    /// Revision and term that were published last.
+    /// The most recently published revision.
     pub revision: i64,
     pub term: u64,
-    /// Bytes; a response is fragmented at 512 KiB above.
+    /// Maximum request size in bytes. Responses are fragmented at this size plus 512 KiB.
     pub max_request_bytes: usize,
     pub progress_interval_ms: u64,
-    /// Places of a stream's outbox, at least one. A response takes one; so does a [`Burst`], which takes little more memory:
-    /// watchers that see the same do not fall behind for being many, unless the first of them fills the outbox.
+    /// Number of slots in a stream's outbox, at least 1. A response takes one slot, and so does a whole [`Burst`], which needs little extra memory. Many watchers with the same events therefore stay synced, unless the first of them fills the outbox.
     pub outbox_max: usize,
 }
 
-/// What happens to the hub.
+/// An input to the watch hub.
 #[derive(Debug)]
 pub enum Input {
     Open {
@@ -46,19 +45,19 @@ pub enum Input {
     Close {
         stream: StreamId,
     },
-    /// `permitted`: what authorisation says of a create request.
+    /// A client request on a stream. `permitted` is the authorization result for a create request.
     Request {
         stream: StreamId,
         request: pb::WatchRequest,
         permitted: Result<(), api::Error>,
     },
-    /// A batch was applied; `changes` are all since the last one.
+    /// A batch of entries was applied. `changes` contains all changes since the previous batch.
     Published {
         revision: i64,
         term: u64,
         changes: Vec<Change>,
     },
-    /// Changes were left out, or the state was replaced: everyone reads on from history.
+    /// Changes were dropped or the store was replaced, so all watchers must catch up from history.
     Resync {
         revision: i64,
         term: u64,
@@ -74,14 +73,14 @@ pub enum Input {
     },
 }
 
-/// What the hub wants done.
+/// An action that the watch hub requests from the runtime.
 #[derive(Debug)]
 pub enum Effect {
     Send {
         stream: StreamId,
         response: pb::WatchResponse,
     },
-    /// The same for several watchers of a stream: as many responses, in one place of its outbox.
+    /// Sends the same events to several watchers of a stream: one response each, in a single outbox slot.
     SendBurst {
         stream: StreamId,
         burst: Burst,
@@ -93,45 +92,45 @@ pub enum Effect {
     WantPrev(bool),
 }
 
-/// Numbers for metrics.
+/// Watch hub statistics for metrics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counts {
     pub streams: usize,
     pub watchers: usize,
-    /// Watchers that are behind.
+    /// Number of unsynced watchers.
     pub slow: usize,
-    /// Events sent since the start.
+    /// Total number of events sent.
     pub events: u64,
-    /// Places of the index looked at for changes: what finding watchers cost.
+    /// Total number of index nodes visited while matching events to watchers.
     pub visits: u64,
 }
 
-/// A watcher, and the number of an event that it watches.
+/// A watcher and the index of a matching event within a change.
 type Hit = (WatcherId, usize);
 
-/// Events as one kind of watchers sees them.
+/// The event list built for one watcher, cached for reuse by watchers that match the same events.
 #[derive(Debug)]
 struct Seen {
     prev_kv: bool,
-    /// Which of the change's events.
+    /// Indexes of the included events within the change.
     numbers: Vec<usize>,
     events: Arc<Events>,
 }
 
-/// What was made of one read of history so far.
+/// State shared between watchers while one history read is delivered.
 #[derive(Default)]
 struct Given {
-    /// Streams that hold what was read.
+    /// Streams whose outbox already contains events from this read.
     served: BTreeSet<StreamId>,
-    /// What watchers see that begin at the same change. `None`: a previous value that they want was not looked for.
+    /// Event lists, keyed by the index of the first change and the filter. `None` if a required previous value was not loaded.
     lists: BTreeMap<(usize, Sight), Option<Arc<Events>>>,
 }
 
-/// What a watcher is given.
+/// The events to deliver to one watcher.
 struct Offered<'a> {
     id: i64,
     seen: &'a Arc<Events>,
-    /// It asked for large responses in parts.
+    /// Whether the watcher requested fragmentation of large responses.
     fragment: bool,
 }
 
@@ -153,7 +152,7 @@ pub struct Hub {
 }
 
 impl Hub {
-    /// No stream is open yet.
+    /// Creates a hub with no streams.
     pub fn new(config: Config) -> Hub {
         Hub {
             revision: config.revision,
@@ -170,22 +169,22 @@ impl Hub {
         }
     }
 
-    /// The newest revision whose changes it was told of.
+    /// Returns the latest revision published to the hub.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Whether any watcher is behind, and may wait for room in its stream's outbox.
+    /// Returns whether any watcher is unsynced and may therefore be waiting for outbox capacity.
     pub fn has_laggards(&self) -> bool {
         self.behind.len() > 0
     }
 
-    /// Whether all watchers are behind, and some of the past is being read: nobody waits for changes.
+    /// Returns whether all watchers are unsynced and a history read is running, so that no watcher is waiting for new changes.
     pub fn only_waits_for_history(&self) -> bool {
         self.reading && self.behind.len() == self.watchers
     }
 
-    /// The numbers at this moment.
+    /// Returns the current statistics.
     pub fn counts(&self) -> Counts {
         Counts {
             streams: self.streams.len(),
@@ -196,12 +195,12 @@ impl Hub {
         }
     }
 
-    /// Takes an input; what follows is added to `out`, in order.
+    /// Handles one input and appends the resulting effects to `out`, in order.
     pub fn handle(&mut self, input: Input, out: &mut Vec<Effect>) {
         match input {
             Input::Open { stream, now_ms, jitter_ms } => {
                 let interval = self.config.progress_interval_ms.saturating_add(jitter_ms);
-                // The number of a stream that is open already is given anew: the old one ends.
+                // If the stream ID is being reused, close the old stream first.
                 self.close(stream, out);
                 self.streams.insert(stream, Stream::new(now_ms, interval, self.config.outbox_max));
             }
@@ -253,7 +252,7 @@ impl Hub {
         self.send_counted(stream, response, 0, out);
     }
 
-    /// `bytes`: what the response takes in memory beside those that wait before it.
+    /// Queues a response. `bytes` is its memory use, excluding data shared with responses already in the outbox.
     fn send_counted(&mut self, stream: StreamId, response: pb::WatchResponse, bytes: usize, out: &mut Vec<Effect>) {
         if let Some(s) = self.streams.get_mut(&stream) {
             s.wait(bytes);
@@ -371,8 +370,7 @@ impl Hub {
         self.behind.room(stream, true);
     }
 
-    /// Answered only when every watcher of the stream has been given everything up to the present, and when there is
-    /// room: who doesn't read is not told.
+    /// Handles a progress request. Responds only if all of the stream's watchers are caught up and its outbox is not full.
     fn progress(&mut self, stream: StreamId, out: &mut Vec<Effect>) {
         let revision = self.revision;
         let Some(s) = self.streams.get(&stream) else { return };
@@ -395,7 +393,7 @@ impl Hub {
         }
     }
 
-    // ---- the present -----------------------------------------------------------------------------------------
+    // ---- synced watchers -------------------------------------------------------------------------------------
 
     fn publish(&mut self, revision: i64, term: u64, changes: &[Change], out: &mut Vec<Effect>) {
         self.term = term;
@@ -410,8 +408,7 @@ impl Hub {
         self.revision = self.revision.max(revision);
     }
 
-    /// Who watches which of the change's events, by watcher. Each pair is needed to tell them apart without comparing
-    /// all events to all watchers; it is small beside the event that the watcher is then given.
+    /// Returns the matching `(watcher, event index)` pairs, sorted by watcher. Collecting them avoids comparing every event with every watcher, and a pair is small relative to the event that is then sent.
     fn interested(&mut self, change: &Change) -> Vec<Hit> {
         let mut hits = Vec::new();
         for (n, event) in change.events.iter().enumerate() {
@@ -421,8 +418,7 @@ impl Hub {
         hits
     }
 
-    /// Gives a stream's synced watchers their events of one revision, or leaves them behind at that revision. `last` is
-    /// what the watcher before was given: mostly it is the same.
+    /// Sends one revision's events to a stream's synced watchers, or marks them unsynced at that revision. `last` caches the previous watcher's event list, which can usually be reused.
     fn offer(&mut self, hits: &[Hit], change: &Change, last: &mut Option<Seen>, out: &mut Vec<Effect>) {
         let Some(&((stream, _), _)) = hits.first() else { return };
         let header = self.header(change.revision);
@@ -454,14 +450,14 @@ impl Hub {
         if !s.has_room() {
             self.behind.room(stream, false);
         }
-        // Each has its place, and may need more.
+        // Release the slots reserved for fragmenting watchers, which now use them. Their fragments may take additional slots.
         s.reserved = 0;
         for (id, seen) in fragmented {
             self.deliver((stream, id), seen.to_vec(), change.revision, false, out);
         }
     }
 
-    /// `shared`: keys and values wait in the stream's outbox already, for another watcher.
+    /// Sends events to one watcher, fragmenting the response if needed. `shared` means that the keys and values are already counted in the stream's outbox for another watcher.
     fn deliver(
         &mut self,
         (stream, watch_id): WatcherId,
@@ -483,7 +479,7 @@ impl Hub {
         }
     }
 
-    // ---- the past --------------------------------------------------------------------------------------------
+    // ---- unsynced watchers -----------------------------------------------------------------------------------
 
     fn resync(&mut self, revision: i64, term: u64) {
         let before = self.revision;
@@ -494,7 +490,7 @@ impl Hub {
         }
         for (stream, s) in &mut self.streams {
             for (id, w) in &mut s.watchers {
-                // A synced watcher was given everything up to what the hub had seen.
+                // A synced watcher has received all events up to the hub's previous revision.
                 if w.synced {
                     w.next = w.next.max(if failpoint::mutant!("eventsDoubled") { before } else { before + 1 });
                     if w.next <= self.revision {
@@ -506,7 +502,7 @@ impl Hub {
         }
     }
 
-    /// Asks for one shared read for watchers that are behind and have room.
+    /// Requests one shared history read for unsynced watchers whose outboxes are not full.
     fn read_history(&mut self, out: &mut Vec<Effect>) {
         if self.reading {
             return;
@@ -521,7 +517,7 @@ impl Hub {
                 alike &= *sight.get_or_insert_with(|| w.sight.clone()) == w.sight && *next == from;
             }
         }
-        let sight = sight.expect("laggards are watchers");
+        let sight = sight.expect("every unsynced watcher exists in its stream");
         let watchers = chosen.into_iter().map(|(_, watcher)| watcher).collect();
         self.reading = true;
         out.push(Effect::ReadHistory { job: HistoryJob { watchers, from, prev, sight, alike } });
@@ -540,7 +536,7 @@ impl Hub {
         let (stream, id) = watcher;
         let Some(s) = self.streams.get_mut(&stream) else { return };
         let room = s.has_room();
-        // `reading` is off for a watcher that took over the id of one that was cancelled meanwhile.
+        // `reading` is false if the watcher was canceled during the read and a new one reused its ID.
         let Some(w) = s.watchers.get_mut(&id) else { return };
         if !std::mem::replace(&mut w.reading, false) || !room {
             return;
@@ -556,7 +552,7 @@ impl Hub {
             .lists
             .entry((first, w.sight.clone()))
             .or_insert_with(|| w.sight.past(&read.changes[first..]).map(Events::new));
-        // A read for others did not look for previous values; it will be read again for this one.
+        // The read did not load the previous values that this watcher needs, so it waits for another read.
         let Some(events) = list.clone() else { return };
         self.behind.remove((w.next, watcher));
         w.next = read.covered + 1;
@@ -575,7 +571,7 @@ impl Hub {
         }
     }
 
-    /// As [`Hub::deliver`], of a list that other watchers are given, too: thousands may come back at once, and ask for the same.
+    /// Like [`Hub::deliver`], but shares the event list between watchers, because thousands may reconnect at once and request the same events.
     fn deliver_list(
         &mut self,
         (stream, id): WatcherId,
@@ -626,7 +622,7 @@ fn cancel_reason(error: &api::Error) -> String {
     format!("rpc error: code = {:?} desc = {error}", error.code())
 }
 
-/// What one watcher of the stream is to be given of the change; `None` when nothing, or later.
+/// Returns the events of `change` to send to one watcher, and advances it. Returns `None` if no event matches, or if the watcher is or becomes unsynced.
 fn take_up<'a>(
     s: &mut Stream,
     behind: &mut Laggards,
@@ -640,7 +636,7 @@ fn take_up<'a>(
     if !w.synced || w.next > change.revision {
         return None;
     }
-    // The index has compared the keys.
+    // The index already matched the keys, so only the event type filters remain.
     let wanted = || hits.iter().map(|(_, n)| *n).filter(|n| w.sight.wants_kind(&change.events[*n]));
     wanted().next()?;
     let is_same = |last: &Seen| last.prev_kv == w.sight.prev_kv && wanted().eq(last.numbers.iter().copied());

@@ -1,7 +1,6 @@
-//! Which watchers a key concerns: those of this one key in an ordered map, those of ranges in an interval tree.
+//! Finds the watchers of a key. Single-key watchers are in an ordered map, and range watchers are in an interval tree.
 //!
-//! Invariant: a watcher is in here exactly once, under the key and end it was created with. An ordered map and not a
-//! hash: clients choose the keys, and a hash that is equal in every run can be attacked.
+//! Invariant: each watcher appears exactly once, under the key and range end that it was created with. A hash map is avoided because clients choose the keys, and a deterministic hasher is open to collision attacks.
 
 use super::hub::WatcherId;
 use super::intervals::{End, Intervals};
@@ -9,7 +8,7 @@ use bytes::Bytes;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// All watchers, by what they watch. An `end` is spelled as etcd stores it: empty, only the key; `\0`, no end.
+/// All watchers, indexed by key range. As in etcd's API, an empty `end` selects one key and `\0` means unbounded.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     points: BTreeMap<Bytes, BTreeSet<WatcherId>>,
@@ -41,7 +40,7 @@ impl Index {
         }
     }
 
-    /// Calls `hit` once for every watcher of the key. The result is the number of places that were looked at.
+    /// Calls `hit` once for each watcher of the key. Returns the number of index nodes visited.
     pub fn find(&self, key: &[u8], mut hit: impl FnMut(WatcherId)) -> u64 {
         self.points.get(key).into_iter().flatten().for_each(|watcher| hit(*watcher));
         1 + self.ranges.find(key, &mut |watcher| hit(*watcher))

@@ -1,19 +1,16 @@
-//! Intervals of keys and who is in each: an AVL tree, ordered by start and end, each node with the furthest end below it.
+//! An interval tree that maps key ranges to sets of members. It is an AVL tree ordered by start and end, where each node stores the maximum end in its subtree.
 //!
-//! Finding who holds a key skips every subtree that ends at or before the key and everything that begins behind it. So
-//! a key that is in no interval costs O(log n); each interval found adds at most one path, and neighbours share theirs.
+//! A lookup skips subtrees that end at or before the key, and intervals that start after it. A miss costs O(log n). Each match adds at most one path, and adjacent matches share theirs.
 //!
-//! Invariants, for every node: intervals to the left are smaller, to the right greater; the heights of its two sides
-//! differ by at most one; `furthest` is the greatest end in its subtree; it has a member.
+//! Invariants for every node: the left subtree has smaller intervals and the right one greater; their heights differ by at most one; `max_end` is the greatest end in the subtree; `members` is not empty.
 //!
-//! Why not crates.io's `interavl` 0.6: its overlap query never looks at a subtree's greatest end, so a key behind n
-//! intervals costs n visits, as the scan did that this replaces.
+//! The `interavl` 0.6 crate is not used because its overlap query ignores a subtree's maximum end, so a key after n intervals costs n visits.
 
 use bytes::Bytes;
 use std::cmp::Ordering;
 use std::collections::BTreeSet;
 
-/// Where an interval ends: before a key, or nowhere.
+/// The exclusive end of an interval.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum End {
     Before(Bytes),
@@ -60,13 +57,12 @@ impl<T: Ord> Intervals<T> {
         self.root = Some(insert(self.root.take(), start, end, member));
     }
 
-    /// Takes a member out of `[start, end)`, if it is in there.
+    /// Removes a member from `[start, end)`, if present.
     pub fn remove(&mut self, start: &Bytes, end: &End, member: &T) {
         self.root = remove(self.root.take(), start, end, member);
     }
 
-    /// Calls `hit` for every member of every interval that holds the key. The result is the number of nodes that were
-    /// looked at.
+    /// Calls `hit` for each member of each interval that contains the key. Returns the number of nodes visited.
     pub fn find(&self, key: &[u8], hit: &mut impl FnMut(&T)) -> u64 {
         find(&self.root, key, hit)
     }
@@ -116,7 +112,7 @@ fn remove<T: Ord>(link: Link<T>, start: &Bytes, end: &End, member: &T) -> Link<T
     Some(balance(node))
 }
 
-/// One tree of the two sides of a node that goes.
+/// Joins the two subtrees of a removed node into one tree.
 fn join<T>(left: Link<T>, right: Link<T>) -> Link<T> {
     let Some(right) = right else { return left };
     let (mut first, rest) = take_first(right);
@@ -124,7 +120,7 @@ fn join<T>(left: Link<T>, right: Link<T>) -> Link<T> {
     Some(balance(first))
 }
 
-/// The smallest node, and the tree without it.
+/// Removes the smallest node, and returns it with the remaining tree.
 fn take_first<T>(mut node: Box<Node<T>>) -> (Box<Node<T>>, Link<T>) {
     let Some(left) = node.left.take() else {
         let rest = node.right.take();
@@ -139,7 +135,7 @@ fn height<T>(link: &Link<T>) -> u8 {
     link.as_ref().map_or(0, |node| node.height)
 }
 
-/// Makes a node right whose sides are right and differ by at most two in height.
+/// Rebalances a node whose subtrees are balanced and differ in height by at most two.
 fn balance<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
     let (left, right) = (height(&node.left), height(&node.right));
     if left > right + 1 {
@@ -155,7 +151,7 @@ fn balance<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
     node
 }
 
-/// The left child rises; nodes that move are updated.
+/// Rotates right, making the left child the root, and updates the moved nodes.
 fn turn_right<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
     if let Some(mut top) = node.left.take() {
         node.left = top.right.take();
@@ -167,7 +163,7 @@ fn turn_right<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
     node
 }
 
-/// The right child rises; nodes that move are updated.
+/// Rotates left, making the right child the root, and updates the moved nodes.
 fn turn_left<T>(mut node: Box<Node<T>>) -> Box<Node<T>> {
     if let Some(mut top) = node.right.take() {
         node.right = top.left.take();
@@ -198,7 +194,7 @@ mod tests {
     use proptest::prelude::*;
     use std::collections::BTreeMap;
 
-    /// Holds the invariants of every node; its interval count.
+    /// Asserts the invariants of every node and returns the number of intervals.
     fn check(link: &Link<u32>) -> usize {
         let Some(node) = link else { return 0 };
         let (left, right) = (check(&node.left), check(&node.right));
@@ -234,7 +230,7 @@ mod tests {
                     tree.insert(start.clone(), end.clone(), member);
                     model.entry((start, end)).or_default().insert(member);
                 } else {
-                    // Half the time something that is there.
+                    // Half of the removals target an existing interval.
                     let known = model.keys().nth(member as usize * 3).filter(|_| step == 4).cloned();
                     let (start, end) = known.unwrap_or((start, end));
                     tree.remove(&start, &end, &member);
@@ -251,7 +247,7 @@ mod tests {
                 let expected: Vec<u32> = hits.iter().flat_map(|(_, members)| members.iter().copied()).collect();
                 let mut found = Vec::new();
                 let visits = tree.find(&probe, &mut |member| found.push(*member));
-                prop_assert_eq!(found, expected, "in order of interval, then member");
+                prop_assert_eq!(found, expected, "results must be ordered by interval, then by member");
                 let path = 2 * (1 + u64::from(height(&tree.root)));
                 prop_assert!(visits <= path * (1 + hits.len() as u64), "{visits} visits for {} hits", hits.len());
             }

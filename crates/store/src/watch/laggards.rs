@@ -1,40 +1,37 @@
-//! Watchers that are behind, and whose turn it is to read the past.
+//! Tracks unsynced watchers and selects those that the next history read serves.
 //!
-//! Two lanes take turns, so that neither a long way nor a crowd keeps anybody waiting for ever:
-//! * by age: who has waited longest is served, and with it whoever is not far above and can share its read. Who was
-//!   served and is still behind waits anew;
-//! * near: those within one read of the present, who mostly need no second one, however many come from far.
+//! Two policies alternate, so that neither a long backlog nor a large number of watchers starves anyone:
+//! * By age: serve the watcher that has waited longest, plus those at slightly higher revisions that can share its read. A watcher that is still unsynced afterward goes to the back of the queue.
+//! * Near: serve the watchers within one read of the current revision, which usually need only that read.
 //!
-//! Invariants: a stream is in `ready` exactly when it has laggards and is not in `full`; `by_age` and `by_next` of a
-//! stream hold the same laggards, and are not both empty. What a choice costs depends on the number of ready streams
-//! and of watchers chosen, not on the watchers of streams whose clients do not read.
+//! Invariants: a stream is in `ready` if and only if it has unsynced watchers and is not in `full`. A stream's `by_age` and `by_next` contain the same watchers and are never empty. The cost of a selection depends on the number of ready streams and selected watchers, not on the watchers of stalled streams.
 
 use super::hub::WatcherId;
 use super::{REVISIONS_PER_READ, StreamId, WATCHERS_PER_READ};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
-/// A laggard: the first revision it has not been given, and who it is.
+/// An unsynced watcher: the first revision that it has not received, and its ID.
 pub(super) type Laggard = (i64, WatcherId);
 
-/// The laggards of a stream, each as next revision and id.
+/// The unsynced watchers of one stream, each as `(next revision, watch ID)`.
 #[derive(Debug, Default)]
 struct Lane {
     by_next: BTreeMap<(i64, i64), u64>,
     by_age: BTreeMap<u64, (i64, i64)>,
 }
 
-/// All watchers that are behind.
+/// The set of all unsynced watchers.
 #[derive(Debug, Default)]
 pub(super) struct Laggards {
     lanes: BTreeMap<StreamId, Lane>,
-    /// Streams without room.
+    /// Streams whose outbox is full.
     full: BTreeSet<StreamId>,
     ready: BTreeSet<StreamId>,
     len: usize,
-    /// Numbers the laggards in the order in which they began to wait.
+    /// Sequence counter that orders watchers by when they started waiting.
     age: u64,
-    /// The next choice is the near lane's.
+    /// Whether the next selection prefers watchers near the current revision.
     near: bool,
 }
 
@@ -43,7 +40,7 @@ impl Laggards {
         self.len
     }
 
-    /// A watcher falls behind, or was served and is still behind: it waits after all others.
+    /// Adds a watcher to the back of the queue, when it becomes unsynced or is still unsynced after a read.
     pub fn insert(&mut self, (next, (stream, id)): Laggard) {
         self.age += 1;
         let lane = self.lanes.entry(stream).or_default();
@@ -67,7 +64,7 @@ impl Laggards {
         }
     }
 
-    /// The stream has room, or no longer.
+    /// Records whether the stream's outbox has free capacity.
     pub fn room(&mut self, stream: StreamId, room: bool) {
         let changed = if room { self.full.remove(&stream) } else { self.full.insert(stream) };
         if changed {
@@ -83,7 +80,7 @@ impl Laggards {
         }
     }
 
-    /// Those whose turn it is, by revision; `revision` is the present.
+    /// Selects the watchers for the next history read, ordered by next revision. `revision` is the current revision.
     pub fn choose(&mut self, revision: i64) -> Vec<Laggard> {
         if std::mem::take(&mut self.near) {
             let chosen = self.above(revision.saturating_sub(REVISIONS_PER_READ as i64), WATCHERS_PER_READ);
@@ -95,7 +92,7 @@ impl Laggards {
         let Some(oldest) = self.oldest() else { return Vec::new() };
         let mut chosen = self.above(oldest.0, WATCHERS_PER_READ);
         if !chosen.contains(&oldest) {
-            // A crowd with the same next revision.
+            // More watchers share this revision than fit in one read. Make sure that the longest-waiting one is included.
             chosen.pop();
             chosen.insert(0, oldest);
         }
@@ -106,13 +103,13 @@ impl Laggards {
         self.ready.iter().filter_map(|stream| Some((*stream, self.lanes.get(stream)?)))
     }
 
-    /// Who has waited longest.
+    /// Returns the longest-waiting watcher among the ready streams.
     fn oldest(&self) -> Option<Laggard> {
         let heads = self.ready().filter_map(|(stream, lane)| Some((lane.by_age.first_key_value()?, stream)));
         heads.min().map(|((_, (next, id)), stream)| (*next, (stream, *id)))
     }
 
-    /// The first laggards at or above a revision, of all ready streams.
+    /// Returns the first `limit` watchers of the ready streams whose next revision is at least `from`.
     fn above(&self, from: i64, limit: usize) -> Vec<Laggard> {
         let mut lanes: Vec<_> =
             self.ready().map(|(stream, lane)| (stream, lane.by_next.range((from, i64::MIN)..))).collect();
@@ -149,7 +146,7 @@ mod tests {
             steps in prop::collection::vec((0..6_u8, 0..40_i64, 0..4_u64, 0..6_i64), 1..100),
         ) {
             let mut laggards = Laggards::default();
-            // In order of age.
+            // The model lists the watchers in the order in which they started waiting.
             let (mut model, mut full) = (Vec::new(), BTreeSet::new());
             for (step, next, stream, id) in steps {
                 let one = at(next, stream, id);
@@ -182,7 +179,7 @@ mod tests {
         }
     }
 
-    /// However many come from far, and however often: one in the middle and one near the present are served.
+    /// Despite a constant influx of watchers at old revisions, a watcher in the middle of the history and one near the current revision are both served.
     #[test]
     fn nobody_starves() {
         let mut laggards = Laggards::default();

@@ -1,23 +1,21 @@
-//! The watch hub: who watches what, and what each has seen. No thread, no clock: inputs in, effects out.
+//! The watch hub, which tracks watchers and the events delivered to each. It is a state machine without threads or clocks that turns inputs into effects.
 //!
 //! ```text
-//!             Published: matching events go out at once
+//!             Published: matching events are sent immediately
 //!   ┌──────► synced ──────────────────────────────────► Send
 //!   │          │ outbox full, gap, unknown previous value
 //!   │          ▼
-//!   └─────── behind ── ReadHistory (shared by many) ───► Send, then synced when it reaches the present
+//!   └───── unsynced ── ReadHistory (shared by many) ──► Send, then synced at the current revision
 //! ```
 //!
-//! Who watches a changed key is found in an index (ordered map and interval tree), at the cost of what is found; whose turn it
-//! is to read history is chosen by age, and among those near the present in between.
+//! An index (an ordered map and an interval tree) finds the watchers of a changed key at a cost proportional to the number of matches. History reads alternate between the longest-waiting watchers and those close to the current revision.
 //!
 //! Invariants:
-//! * A watcher gets every matching event at or above its start, once, in order of revision; a revision's events are
-//!   never split, unless it asked for fragments. `next` is the first revision it has not been given.
-//! * A put never waits: a full outbox makes a victim that reads on from history; a full input makes a gap.
-//! * `created` precedes every event of a watcher; nothing follows its cancellation.
-//! * Progress says only what all earlier responses of the stream have covered, and nothing below a watcher's start.
-//! * Only responses to requests and revocations go beyond a full outbox; events, progress and compaction notices wait for room.
+//! * A watcher receives every matching event at or above its start revision exactly once, in revision order. The events of one revision are never split unless it requested fragments. `next` is the first revision that it has not received.
+//! * Watchers never block a write. If an outbox is full, the watcher becomes a victim and resumes from history. If the hub's input queue is full, the hub sees a gap.
+//! * The `created` response precedes all events of a watcher, and nothing follows its cancellation.
+//! * A progress notification never exceeds what the stream's earlier responses have covered, and is never below a watcher's start revision.
+//! * Only responses to requests and revocations may overfill an outbox. Events, progress notifications and compaction notices wait for free space.
 
 mod burst;
 mod history;
@@ -36,12 +34,11 @@ pub use burst::{Burst, Events};
 pub use history::{HistoryJob, HistoryResult};
 pub use hub::{Config, Counts, Effect, Hub, Input, StreamId};
 
-/// Bytes of events in a stream's outbox: one that holds as many is given no more until its client takes some. One response may go
-/// beyond, with a read's worth of history at most. Two reads' worth, so that several watchers share one.
+/// Capacity of a stream's outbox, in bytes of events. A full outbox gets no more events until the client reads some. One response can exceed the limit by at most one history read. The capacity is twice the read size, so that several watchers can share a read.
 pub const OUTBOX_BYTES: usize = 8 << 20;
-/// Watchers served by one history read (etcd `maxWatchersPerSync`).
+/// Maximum number of watchers served by one history read (`maxWatchersPerSync` in Go etcd).
 const WATCHERS_PER_READ: usize = 512;
-/// Revisions in one history read (etcd `watchBatchMaxRevs`) …
+/// Maximum number of revisions in one history read (`watchBatchMaxRevs` in Go etcd).
 const REVISIONS_PER_READ: usize = 1000;
-/// … and bytes of keys and values.
+/// Maximum size of the keys and values in one history read, in bytes.
 const BYTES_PER_READ: usize = 4 << 20;

@@ -1,4 +1,4 @@
-//! One stream: its watchers, its outbox, its ticker.
+//! Per-stream watch state: watchers, outbox accounting and the progress notification timer.
 
 use super::OUTBOX_BYTES;
 use crate::{Change, Event, Prev};
@@ -8,28 +8,28 @@ use bytes::Bytes;
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// One watcher.
+/// The options and delivery state of one watcher.
 #[derive(Debug)]
 pub(super) struct Watcher {
     pub sight: Sight,
-    /// The revision it asked to start from; 0 for the present.
+    /// The requested start revision, or 0 to watch from now on.
     start: i64,
-    /// First revision it has not been given.
+    /// First revision that the watcher has not received.
     pub next: i64,
     pub synced: bool,
-    /// A history read for it is under way.
+    /// Whether a history read for this watcher is in progress.
     pub reading: bool,
     pub fragment: bool,
     pub progress: bool,
-    /// It was sent something since the last tick.
+    /// Whether the watcher has received events since the last progress tick.
     pub active: bool,
 }
 
-/// What decides how a watcher sees an event: those who have it in common see the same.
+/// The options that determine which events a watcher receives and in what form. Watchers with equal filters can share event lists.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Sight {
     pub key: Bytes,
-    /// Empty: only `key`. `\0`: from `key` on.
+    /// The range end. Empty selects only `key`, and `\0` selects all keys from `key` onward.
     pub end: Bytes,
     no_put: bool,
     no_delete: bool,
@@ -49,7 +49,7 @@ impl Sight {
         self.wants_kind(event) && self.covers(&event.kv().key)
     }
 
-    /// Whether its filters let the event pass.
+    /// Returns whether the event passes the `NOPUT` and `NODELETE` filters.
     pub fn wants_kind(&self, event: &Event) -> bool {
         match event {
             Event::Put { .. } => !self.no_put,
@@ -57,7 +57,7 @@ impl Sight {
         }
     }
 
-    /// The event as it is seen; `None` when a wanted previous value was not captured.
+    /// Converts an event to its protobuf form. Returns `None` if the watcher needs a previous value that was not captured.
     pub fn present(&self, event: &Event) -> Option<mvccpb::Event> {
         let prev_kv = match (self.prev_kv, event.prev()) {
             (false, _) | (true, Prev::None) => None,
@@ -71,7 +71,7 @@ impl Sight {
         Some(mvccpb::Event { r#type: kind as i32, kv: Some((**event.kv()).clone()), prev_kv })
     }
 
-    /// What is seen of past changes; `None` when a wanted previous value was not looked for.
+    /// Returns the matching events of `changes` in protobuf form, or `None` if a required previous value was not loaded.
     pub fn past(&self, changes: &[Change]) -> Option<Vec<mvccpb::Event>> {
         let wanted = changes.iter().flat_map(|c| c.events.iter()).filter(|event| self.wants(event));
         wanted.map(|event| self.present(event)).collect()
@@ -100,13 +100,12 @@ impl Watcher {
         }
     }
 
-    /// It has been given everything up to `revision`, and nothing beyond: who learns of `revision` misses nothing.
-    /// A watcher that starts later is not there yet.
+    /// Returns whether it is safe to report progress at `revision`: the watcher has received all events up to it and none beyond. Returns `false` if its start revision is still in the future.
     pub fn is_at(&self, revision: i64) -> bool {
         (self.synced || failpoint::mutant!("progressEarly")) && self.start <= revision && self.next <= revision + 1
     }
 
-    /// One response, or several when fragments were asked for and it is too large for one.
+    /// Splits the response into fragments if the watcher requested that and the response reaches `limit` bytes.
     pub fn split(&self, response: pb::WatchResponse, limit: usize) -> Vec<pb::WatchResponse> {
         if !self.fragment || response.events.len() < 2 || response.encoded_len() < limit {
             return vec![response];
@@ -134,37 +133,37 @@ impl Watcher {
     }
 }
 
-/// Bytes of an event's field in a response: a tag of one byte, the length, the event.
+/// Returns the encoded size of an event field in a response: a one-byte tag, the length prefix and the event.
 fn field_len(event: usize) -> usize {
     1 + prost::length_delimiter_len(event) + event
 }
 
-/// A place of an outbox: one response, or those of a burst.
+/// An outbox slot, which holds one response or all responses of a burst.
 #[derive(Debug)]
 struct Place {
-    /// Those that the client has not taken; at least one.
+    /// Number of responses that the client has not read yet. At least 1.
     responses: usize,
-    /// Held until the last is taken.
+    /// Memory held until the slot's last response is read, in bytes.
     bytes: usize,
 }
 
-/// One stream.
+/// The state of one watch stream.
 #[derive(Debug)]
 pub(super) struct Stream {
     pub watchers: BTreeMap<i64, Watcher>,
-    /// Cancelled by the server for a compaction: their ids stay taken until the client cancels them too.
+    /// IDs of watchers that the server canceled because of a compaction. They stay reserved until the client cancels them too.
     pub compacted: BTreeSet<i64>,
-    /// What the client has not taken, the oldest first.
+    /// Slots with responses that the client has not read yet, oldest first.
     waiting: VecDeque<Place>,
-    /// Of all of them.
+    /// Total memory held by the outbox, in bytes.
     waiting_bytes: usize,
     outbox_max: usize,
-    /// Places kept for responses that follow at once.
+    /// Number of outbox slots reserved for responses that are about to be queued.
     pub reserved: usize,
     next_id: i64,
     tick_ms: u64,
     interval_ms: u64,
-    /// Watchers that were idle at the last tick and are still to be told of progress, for want of room.
+    /// Idle watchers whose progress notification was delayed because the outbox was full.
     owed: BTreeSet<i64>,
 }
 
@@ -201,21 +200,21 @@ impl Stream {
             || failpoint::mutant!("outboxUnbounded")
     }
 
-    /// A response waits for its client. `bytes`: what is in memory for it and not for the one before, too.
+    /// Accounts for a new response in the outbox. `bytes` is its memory use, excluding data shared with earlier responses.
     pub fn wait(&mut self, bytes: usize) {
         self.waiting.push_back(Place { responses: 1, bytes });
         self.waiting_bytes += bytes;
     }
 
-    /// The newest burst is for one more watcher, which costs its id.
+    /// Adds one watcher to the most recent burst, which costs only the size of its ID.
     pub fn join(&mut self) {
-        let place = self.waiting.back_mut().expect("a burst that was not handed out yet has its place");
+        let place = self.waiting.back_mut().expect("a pending burst has an outbox slot");
         place.responses += 1;
         place.bytes += size_of::<i64>();
         self.waiting_bytes += size_of::<i64>();
     }
 
-    /// The client took the oldest `n` responses.
+    /// Removes the oldest `n` responses, which the client has read.
     pub fn take(&mut self, mut n: usize) {
         while let Some(place) = self.waiting.pop_front_if(|place| place.responses <= n) {
             n -= place.responses;
@@ -226,8 +225,7 @@ impl Stream {
         }
     }
 
-    /// The stream's ticker: the watchers to be told of progress now, as far as there is room. The others follow when
-    /// there is.
+    /// Advances the progress timer and returns the watchers to notify now, limited by the free outbox slots. Later calls return the rest.
     pub fn tick(&mut self, now_ms: u64, revision: i64) -> Vec<i64> {
         if now_ms >= self.tick_ms {
             self.tick_ms = now_ms.saturating_add(self.interval_ms);

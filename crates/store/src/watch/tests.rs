@@ -1,4 +1,4 @@
-//! Rules one by one, then a random world against a naive one.
+//! Unit tests for the watch hub, and a randomized comparison with a simple model.
 
 use super::*;
 use crate::{Change, Event, History, Prev};
@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 struct Past {
     changes: Vec<Change>,
     compacted: i64,
-    /// Values that were asked for.
+    /// Number of `value_at` calls.
     looked_up: AtomicUsize,
 }
 
@@ -26,7 +26,7 @@ impl Past {
     }
 }
 
-/// Seven revisions at a time, so that short histories take several reads.
+/// Scans at most seven revisions, so that even short histories need several reads.
 pub(super) fn scan(changes: &[Change], from: i64, to: i64, visit: crate::Visit<'_>) -> Result<i64, crate::Error> {
     let found: Vec<_> = changes.iter().filter(|c| (from..=to).contains(&c.revision)).take(7).collect();
     found.iter().flat_map(|c| c.events.iter().cloned()).try_for_each(visit)?;
@@ -77,7 +77,7 @@ fn sent(out: Vec<Effect>) -> Vec<pb::WatchResponse> {
     out.into_iter().flat_map(responses).collect()
 }
 
-/// What an effect sends.
+/// Returns the responses that an effect sends.
 fn responses(effect: Effect) -> Vec<pb::WatchResponse> {
     match effect {
         Effect::Send { response, .. } => vec![response],
@@ -142,7 +142,7 @@ fn a_start_below_the_compaction_is_created_and_then_cancelled() {
     assert_eq!((responses[2].watch_id, responses[2].header.unwrap().revision), (0, 0));
     assert_eq!(responses[3].events[0].kv.as_ref().unwrap().mod_revision, 5);
     let again = ask(&mut h, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id: 0 }));
-    assert!(again[0].canceled, "the client's own cancel is still answered");
+    assert!(again[0].canceled, "the client's cancel request must still get a response");
 }
 
 #[test]
@@ -153,10 +153,10 @@ fn a_lone_watcher_of_the_past_costs_the_previous_values_of_its_own_keys_and_the_
     let from_the_start = pb::WatchCreateRequest { prev_kv: true, ..create("a", "", 1) };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(from_the_start)) };
     h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
-    let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("it is behind") };
+    let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("an unsynced watcher must trigger a history read") };
     assert!(h.only_waits_for_history());
     ask(&mut h, RequestUnion::CreateRequest(create("b", "", 0)));
-    assert!(!h.only_waits_for_history(), "the second one waits for changes");
+    assert!(!h.only_waits_for_history(), "the second watcher is synced and waits for changes");
 
     let read = job.run(&past).unwrap();
     assert_eq!((past.looked_up.load(Ordering::Relaxed), read.changes.len()), (2, 0));
@@ -173,33 +173,33 @@ fn a_read_of_the_past_gives_way_only_while_it_gains_on_the_present() {
     let (mut h, mut out) = (hub(past.revision()), Vec::new());
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))) };
     h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
-    let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("it is behind") };
-    // So many revisions are added each time that it gives way.
+    let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("an unsynced watcher must trigger a history read") };
+    // `added` is the number of revisions written each time the read yields.
     for (alike, added, expected) in [(true, 0, 7), (true, 1, 7), (true, 5, 3), (true, 100, 1), (false, 5, 2)] {
         let gave_way = std::cell::Cell::new(0);
         let present = || past.revision() + added * gave_way.get();
         let job = HistoryJob { alike, ..job.clone() };
         let read = job.run_paced(&past, &|_| gave_way.set(gave_way.get() + 1), &present).unwrap();
-        assert_eq!((gave_way.get(), read.seen.len()), (expected, 7), "{added} added");
+        assert_eq!((gave_way.get(), read.seen.len()), (expected, 7), "{added} revisions written per yield");
     }
 }
 
 #[test]
 fn what_follows_a_read_of_the_past_gives_way_as_long_as_the_read_might_have() {
-    // A read of this past takes seven revisions.
+    // Each read of the fake history covers seven revisions.
     for (behind, gained) in [(7, None), (8, Some(11))] {
         let mut past = Past::default();
         (0..behind).for_each(|_| drop(past.put("a")));
         let (mut h, mut out) = (hub(past.revision()), Vec::new());
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create("a", "", 2))) };
         h.handle(Input::Request { stream: S, request, permitted: Ok(()) }, &mut out);
-        let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("it is behind") };
+        let Some(Effect::ReadHistory { job }) = out.pop() else { unreachable!("an unsynced watcher must trigger a history read") };
         let expected = gained.map_or(i64::MAX, |gained| past.revision() + gained);
-        assert_eq!(job.run(&past).unwrap().gives_way_until(), expected, "{behind} behind");
+        assert_eq!(job.run(&past).unwrap().gives_way_until(), expected, "{behind} revisions behind");
     }
 }
 
-/// Carries out history reads until nothing is asked for.
+/// Runs history reads until the hub requests no more, and returns all responses sent.
 fn run(h: &mut Hub, past: &Past, mut out: Vec<Effect>) -> Vec<pb::WatchResponse> {
     let mut all = Vec::new();
     while !out.is_empty() {
@@ -219,12 +219,12 @@ fn run(h: &mut Hub, past: &Past, mut out: Vec<Effect>) -> Vec<pb::WatchResponse>
 fn progress_is_reported_only_when_every_watcher_is_current() {
     let mut h = hub(3);
     let ask_progress = |h: &mut Hub| ask(h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
-    assert!(ask_progress(&mut h).is_empty(), "no watcher");
+    assert!(ask_progress(&mut h).is_empty(), "a stream without watchers must get no progress response");
     ask(&mut h, RequestUnion::CreateRequest(create("a", "", 0)));
     let answer = ask_progress(&mut h);
     assert_eq!((answer[0].watch_id, answer[0].header.unwrap().revision), (-1, 3));
     ask(&mut h, RequestUnion::CreateRequest(create("a", "", 2)));
-    assert!(ask_progress(&mut h).is_empty(), "one is behind");
+    assert!(ask_progress(&mut h).is_empty(), "a stream with an unsynced watcher must get no progress response");
 }
 
 #[test]
@@ -299,7 +299,7 @@ fn a_revision_is_one_response_with_the_watchers_own_events_in_their_order() {
     assert_eq!(got, expected);
 }
 
-/// `progress_notify` and progress requests: "only if … current ≥ start_revision".
+/// Both periodic and requested progress are reported only once the current revision has reached the watcher's start revision.
 #[test]
 fn progress_is_never_reported_below_a_watchers_start() {
     let mut h = hub(3);
@@ -307,7 +307,7 @@ fn progress_is_never_reported_below_a_watchers_start() {
     ask(&mut h, RequestUnion::CreateRequest(r));
     let mut out = Vec::new();
     h.handle(Input::Tick { now_ms: 1000 }, &mut out);
-    assert!(out.is_empty(), "told of a time before its start");
+    assert!(out.is_empty(), "progress was reported below the start revision");
     assert!(ask(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty());
     h.handle(Input::Published { revision: 4, term: 3, changes: vec![events_of(&[("b", 1)], 4)] }, &mut out);
     h.handle(Input::Tick { now_ms: 2000 }, &mut out);
@@ -362,13 +362,13 @@ fn a_burst_takes_one_place_until_its_last_response_is_taken() {
         h.handle(Input::Published { revision: change.revision, term: 3, changes: vec![change] }, &mut out);
         sent(out).len()
     };
-    assert_eq!(told_after(watchers), watchers, "they are more than the outbox has places");
+    assert_eq!(told_after(watchers), watchers, "one burst must serve more watchers than the outbox has slots");
     (2..OUTBOX_MAX).for_each(|_| assert_eq!(told_after(0), watchers));
-    assert_eq!(told_after(watchers), watchers, "the first place is free again");
-    assert_eq!(told_after(watchers - 1), 1, "the second is not: one watcher fills the last");
+    assert_eq!(told_after(watchers), watchers, "reading the whole first burst must free its slot");
+    assert_eq!(told_after(watchers - 1), 1, "a partially read burst must keep its slot, so one watcher fills the outbox");
 }
 
-/// The transport ends a stream whose outbox runs over; nothing but answers to requests may go beyond it.
+/// The transport closes a stream whose outbox overflows, so only responses to requests may exceed the limit.
 #[test]
 fn what_nobody_waits_for_waits_for_room() {
     let mut h = hub(9);
@@ -383,19 +383,19 @@ fn what_nobody_waits_for_waits_for_room() {
     }
     past.compacted = 5;
     let (mut told, mut cancelled, mut out) = (0, 0, Vec::new());
-    assert!(ask(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty(), "no room");
+    assert!(ask(&mut h, RequestUnion::ProgressRequest(pb::WatchProgressRequest {})).is_empty(), "a full outbox must suppress progress responses");
     let mut waiting = 1000;
     for now_ms in 1000..1020 {
         h.handle(Input::Tick { now_ms }, &mut out);
         let responses = run(&mut h, &past, std::mem::take(&mut out));
         waiting += responses.len();
-        assert!(now_ms == 1000 && responses.is_empty() || waiting <= OUTBOX_MAX, "{waiting} responses wait");
+        assert!(now_ms == 1000 && responses.is_empty() || waiting <= OUTBOX_MAX, "{waiting} responses are queued, more than the outbox allows");
         told += responses.iter().filter(|r| !r.canceled).count();
         cancelled += responses.iter().filter(|r| r.canceled).count();
         h.handle(Input::Credit { stream: S, n: waiting }, &mut out);
         waiting = 0;
     }
-    assert_eq!((told, cancelled), (500, 500), "all are told in the end");
+    assert_eq!((told, cancelled), (500, 500), "every watcher must eventually be notified or canceled");
 }
 
 #[test]
@@ -424,10 +424,10 @@ fn a_watcher_near_the_present_does_not_wait_for_those_who_come_from_far() {
         }
         out = next;
     }
-    assert_eq!(got.len(), 12, "starved by new laggards");
+    assert_eq!(got.len(), 12, "the watcher was starved by newly created unsynced watchers");
 }
 
-/// Every watcher gets exactly the events at or above its start, in order, whatever stalls, gaps and delays there are.
+/// Every watcher receives exactly the events at or above its start revision, in order, despite stalls, gaps and delays.
 #[test]
 fn nothing_is_lost_doubled_or_reordered() {
     for seed in 1..200_u64 {
@@ -518,8 +518,7 @@ fn absorb(out: Vec<Effect>, got: &mut [Vec<i64>], jobs: &mut Vec<HistoryJob>, ta
     }
 }
 
-/// Go answers no progress request of such a stream until the client cancels the watcher, which clients don't: it was
-/// cancelled (docs/COMPAT.md).
+/// After a compaction cancels a watcher, Go etcd ignores progress requests on its stream until the client also cancels it, which clients do not do. oxetcd responds (docs/COMPAT.md).
 #[test]
 fn progress_is_reported_though_a_watcher_was_cancelled_by_a_compaction() {
     let mut h = hub(1);
@@ -537,7 +536,7 @@ fn progress_is_reported_though_a_watcher_was_cancelled_by_a_compaction() {
     assert_eq!((answer[0].watch_id, answer[0].header.unwrap().revision), (-1, 10));
 }
 
-/// Thousands whose member has ended come back at once, and ask for the same events: one list of them, encoded once.
+/// When a member fails, thousands of watchers reconnect at once and request the same events. They must share one encoded list.
 #[test]
 fn watchers_that_catch_up_together_share_what_they_are_given() {
     const STREAMS: u64 = 100;
@@ -559,12 +558,12 @@ fn watchers_that_catch_up_together_share_what_they_are_given() {
                     told += burst.count();
                     lists.push(burst.events);
                 }
-                Effect::Send { response, .. } => assert!(response.created, "a list of its own"),
+                Effect::Send { response, .. } => assert!(response.created, "events were sent outside a shared burst"),
                 Effect::WantPrev(_) => {}
             }
         }
     }
     lists.dedup_by(|a, b| Arc::ptr_eq(a, b));
-    // The first one began to read alone.
+    // There are two lists, because the first watcher's read started before the others were created.
     assert_eq!((lists.len(), told as u64), (2, STREAMS));
 }

@@ -1,6 +1,4 @@
-//! A random world for the hub: streams that open, stall and close; watchers with filters, previous values and ends of
-//! all kinds; gaps, compactions, delayed reads. Each watcher is held against what it must see. (etcd's robustness
-//! tests name the guarantees: ordered, unique, atomic, reliable, resumable, bookmarkable, filter, prevKV.)
+//! Randomized simulation of the watch hub. Streams open, stall and close; watchers use filters, previous values and all kinds of ranges; there are gaps, compactions and delayed reads. Each watcher is checked for the guarantees of etcd's robustness tests: ordered, unique, atomic, reliable, resumable, bookmarkable, filter and prevKV.
 
 use super::tests::OUTBOX_MAX;
 use super::*;
@@ -24,7 +22,7 @@ impl Rng {
     }
 }
 
-/// Everything that happened, with previous values.
+/// The complete event history, including previous values.
 #[derive(Default)]
 struct Past {
     changes: Vec<Change>,
@@ -33,7 +31,7 @@ struct Past {
 }
 
 impl Past {
-    /// A transaction; what is published of it may lack previous values.
+    /// Applies a random txn and returns the change to publish, which may omit the previous values.
     fn write(&mut self, random: &mut Rng) -> Change {
         let revision = self.changes.len() as i64 + 2;
         let mut events = Vec::new();
@@ -86,14 +84,14 @@ impl History for Past {
     }
 }
 
-/// A watcher as its client knows it.
+/// The client-side state of a watcher.
 struct Client {
     request: pb::WatchCreateRequest,
     from: i64,
     created: bool,
     cancelled: bool,
     got: Vec<mvccpb::Event>,
-    /// Told that nothing at or below this is to come.
+    /// Revision of the last progress notification. No further events may arrive at or below it.
     bookmark: i64,
 }
 
@@ -113,8 +111,8 @@ impl Client {
     }
 
     fn take(&mut self, response: &pb::WatchResponse, past: &Past) {
-        assert!(!self.cancelled, "something follows the cancellation");
-        assert_eq!(self.created, !response.created, "created comes first, and once");
+        assert!(!self.cancelled, "received a response after the watcher was canceled");
+        assert_eq!(self.created, !response.created, "the created response must come first and only once");
         self.created = true;
         self.cancelled = response.canceled;
         let Some(first) = response.events.first().map(revision_of) else { return };
@@ -131,15 +129,15 @@ impl Client {
                 _ => None,
             };
             let lost = event.prev_kv.is_none() && revision_of(event) - 1 < past.compacted;
-            assert!(event.prev_kv.as_ref() == prev || lost, "previous value of {event:?} is {prev:?}");
+            assert!(event.prev_kv.as_ref() == prev || lost, "expected the previous value of {event:?} to be {prev:?}");
         }
         self.got.extend(response.events.iter().cloned());
     }
 
-    /// Nothing that it should have seen by `revision` is missing.
+    /// Asserts that the client has received exactly the expected events up to `revision`.
     fn is_at(&self, revision: i64, past: &Past) {
         let due = self.expects(past).filter(|e| e.kv().mod_revision <= revision).count();
-        assert_eq!(self.got.len(), due, "progress {revision} leaves events out, or is late");
+        assert_eq!(self.got.len(), due, "progress at revision {revision} does not match the events received");
     }
 }
 
@@ -155,7 +153,7 @@ struct World {
     clients: BTreeMap<(u64, i64), Client>,
     streams: Vec<u64>,
     opened: u64,
-    /// Responses not yet taken, by stream: whether each is the last of its place.
+    /// Unread responses per stream. Each flag marks the last response of an outbox slot.
     outbox: BTreeMap<u64, Vec<bool>>,
     jobs: Vec<HistoryJob>,
     published: i64,
@@ -206,7 +204,7 @@ impl World {
                 Effect::WantPrev(_) => {}
             }
         }
-        assert!(self.jobs.len() <= 1, "one read at a time");
+        assert!(self.jobs.len() <= 1, "at most one history read may be in progress");
     }
 
     fn absorb(&mut self, stream: u64, response: &pb::WatchResponse, ends_a_place: bool) {
@@ -214,7 +212,7 @@ impl World {
         waiting.push(ends_a_place);
         let places = waiting.iter().filter(|ends| **ends).count();
         let answer = response.created || response.canceled && response.compact_revision == 0;
-        assert!(answer || places <= OUTBOX_MAX, "more than the transport holds");
+        assert!(answer || places <= OUTBOX_MAX, "the outbox limit was exceeded");
         self.fullest = self.fullest.max(places);
         self.events += response.events.len();
         let revision = response.header.map_or(0, |h| h.revision);
@@ -227,7 +225,7 @@ impl World {
         for ((_, id), client) in mine.filter(|((_, id), _)| all || *id == response.watch_id) {
             if progress {
                 if !client.cancelled {
-                    assert!(client.created && revision >= client.request.start_revision, "{id} is told too early");
+                    assert!(client.created && revision >= client.request.start_revision, "watcher {id} received progress before its creation or start revision");
                     client.is_at(revision, &self.past);
                     client.bookmark = revision;
                 }
@@ -236,7 +234,7 @@ impl World {
             if response.canceled && response.compact_revision > 0 {
                 let missed = client.expects(&self.past).nth(client.got.len()).map(|e| e.kv().mod_revision);
                 let compacted = self.past.compacted;
-                assert!(client.from < compacted && response.compact_revision <= compacted, "{missed:?} was there");
+                assert!(client.from < compacted && response.compact_revision <= compacted, "the watcher was canceled as compacted, but revision {missed:?} was still available");
             }
             client.take(response, &self.past);
         }
@@ -255,7 +253,7 @@ impl World {
         };
         let (key, range_end) =
             [("a", ""), ("b", ""), ("a", "b"), ("ab", "d"), ("b", "\0"), ("a", "\0")][self.random.draw(6)];
-        // An id of the client's choice: the world must know the watcher before it is answered.
+        // Use a client-assigned ID, so that the model knows the watcher before the response arrives.
         let watch_id = 1 + self.random.draw(40) as i64;
         if self.clients.get(&(stream, watch_id)).is_some_and(|c| !c.cancelled) {
             return;
@@ -271,7 +269,7 @@ impl World {
             ..Default::default()
         };
         self.clients.remove(&(stream, watch_id));
-        // The id of a watcher that was cancelled for a compaction is taken until the client cancels it, too.
+        // The ID of a watcher canceled by a compaction stays reserved until the client cancels it too.
         self.ask(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
         let from = if start_revision == 0 { self.published + 1 } else { start_revision };
         let client =
@@ -284,7 +282,7 @@ impl World {
         let watch_id = 1 + self.random.draw(40) as i64;
         if self.clients.get(&(stream, watch_id)).is_some_and(|c| !c.cancelled) {
             self.ask(stream, RequestUnion::CancelRequest(pb::WatchCancelRequest { watch_id }));
-            assert!(self.clients[&(stream, watch_id)].cancelled, "a known id is answered at once");
+            assert!(self.clients[&(stream, watch_id)].cancelled, "canceling a known watcher must get an immediate response");
         }
     }
 
@@ -310,7 +308,7 @@ impl World {
     fn read(&mut self) {
         if let Some(job) = self.jobs.pop() {
             let result = job.run(&self.past).unwrap();
-            // The state moves on before the answer is there.
+            // Sometimes publish more changes before the read result reaches the hub.
             if self.random.draw(3) == 0 {
                 self.publish();
             }
@@ -350,7 +348,7 @@ impl World {
         }
     }
 
-    /// Lets everything come to rest: whoever still watches has seen all.
+    /// Drains all outboxes and history reads, then checks that every remaining watcher received all of its events.
     fn settle(&mut self) {
         for _ in 0..20_000 {
             for stream in self.streams.clone() {
@@ -361,7 +359,7 @@ impl World {
             let result = job.run(&self.past).unwrap();
             self.give(Input::HistoryRead(result));
         }
-        assert!(self.jobs.is_empty() && self.hub.counts().slow == 0, "someone never catches up");
+        assert!(self.jobs.is_empty() && self.hub.counts().slow == 0, "a watcher never caught up");
         for client in self.clients.values().filter(|c| !c.cancelled) {
             client.is_at(self.published, &self.past);
         }
@@ -381,5 +379,5 @@ fn every_watcher_sees_what_it_must_and_nothing_else() {
         events += world.events;
         stalled += usize::from(world.fullest >= OUTBOX_MAX);
     }
-    assert!(events > 100_000 && stalled > 30, "the worlds are too quiet: {events} events, {stalled} stalls");
+    assert!(events > 100_000 && stalled > 30, "the simulation had too little activity: {events} events, {stalled} stalls");
 }

@@ -1,6 +1,6 @@
-//! A store on a simulated disk, driven by entries as a member drives it.
+//! Test fixture: a store on a simulated disk that applies raft entries as a member would.
 
-#![allow(dead_code, reason = "each test file uses a part of it")]
+#![allow(dead_code, reason = "each test file uses only some of these helpers")]
 
 use api::pb::etcdserverpb as pb;
 use api::raft::{Entry, EntryKind};
@@ -26,7 +26,7 @@ impl World {
         World { disk, options, store, index: 0 }
     }
 
-    /// Stops the member and starts it again.
+    /// Flushes, closes and reopens the store with `options`.
     pub fn restart(self, options: Options) -> World {
         let World { disk, mut store, index, .. } = self;
         checkpoint(&mut store);
@@ -39,7 +39,7 @@ impl World {
         self.ask_as("", 0, fill)
     }
 
-    /// As a user, with a claim of that revision.
+    /// Applies the request built by `fill` as `username`, authenticated at `auth_revision`.
     pub fn ask_as(
         &mut self,
         username: &str,
@@ -75,13 +75,13 @@ impl World {
         self.ask(|r| r.compaction = Some(pb::CompactionRequest { revision, physical: false }))
     }
 
-    /// Compacts to the end.
+    /// Schedules a compaction and runs it to completion.
     pub fn compact(&mut self, revision: i64) {
         self.schedule(revision).unwrap();
         while !self.compaction_step(1000) {}
     }
 
-    /// So many keys of the index, or a checkpoint that sweeps as many records. Whether all compactions are finished.
+    /// Compacts up to `batch` index keys or sweeps up to `batch` records. Returns whether all compactions are finished.
     pub fn compaction_step(&mut self, batch: usize) -> bool {
         match self.store.compaction_phase() {
             Some(Phase::Index) => self.store.compact_index(batch),
@@ -91,7 +91,7 @@ impl World {
         self.store.compaction_phase().is_none()
     }
 
-    /// The records that it looked at.
+    /// Runs one flush with a compaction sweep and returns the number of records scanned.
     pub fn sweep(&mut self, limit: SweepLimit) -> usize {
         let mut checkpoint = self.store.freeze_and_sweep(Some(limit)).unwrap();
         checkpoint.run(&|_| ()).unwrap();
@@ -108,7 +108,7 @@ impl World {
         self.store.publish()
     }
 
-    /// HashKV: hash and compact revision.
+    /// Returns the HashKV hash and compaction revision at `revision`.
     pub fn hash_kv(&mut self, revision: i64) -> (u32, i64) {
         let hash = self.publish().0.hash_kv(revision, &|_| ()).unwrap();
         (hash.hash, hash.compact_revision)
@@ -131,7 +131,7 @@ pub fn delete(key: &str, range_end: &str) -> Request {
     })
 }
 
-/// Nested: each with its own position in the outer transaction, so that a key may change twice.
+/// Wraps an operation in a nested txn, so that the outer txn can change the same key twice.
 pub fn nested(op: Request) -> Request {
     let success = vec![pb::RequestOp { request: Some(op) }];
     Request::RequestTxn(pb::TxnRequest { success, ..Default::default() })

@@ -8,18 +8,18 @@ pub(crate) use handshake::{SCHEMES, signing_key};
 use crate::x509::Certificate;
 use crate::x509::der::{self, BIT_STRING, INTEGER, NULL, OCTET_STRING, OID, Reader, SEQUENCE, encode};
 
-/// 1.2.840.113549.1.1
+/// The PKCS #1 OID arc, 1.2.840.113549.1.1.
 pub(crate) const PKCS1_ARC: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1];
-/// 1.2.840.10045
+/// The ANSI X9.62 OID arc, 1.2.840.10045.
 pub(crate) const X962_ARC: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d];
-/// 1.3.101.112
+/// The OID of Ed25519, 1.3.101.112.
 pub(crate) const ED25519: &[u8] = &[0x2b, 0x65, 0x70];
-/// 1.2.840.113549.1.1.1
+/// The OID of RSA public keys, 1.2.840.113549.1.1.1.
 const RSA: &[u8] = &[0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1];
-/// 1.2.840.10045.2.1
+/// The OID of elliptic curve public keys, 1.2.840.10045.2.1.
 const ECDSA: &[u8] = &[0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
 
-/// Go's `crypto/rsa` refuses to use smaller keys.
+/// Minimum RSA key size in bits, as enforced by Go's `crypto/rsa`.
 const RSA_BITS_MIN: usize = 1024;
 
 /// The hash function of a signature.

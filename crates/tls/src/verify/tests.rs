@@ -1,4 +1,4 @@
-//! Replays the verdicts of Go's `crypto/tls` that `tests/corpus/main.go` recorded.
+//! Replays the verification results of Go's `crypto/tls` that `tests/corpus/main.go` recorded.
 
 use super::*;
 use base64::Engine as _;
@@ -19,7 +19,7 @@ fn records<'a>(corpus: &'a str, kind: &'a str) -> impl Iterator<Item = Vec<&'a s
     corpus.lines().filter_map(move |line| Some(line.strip_prefix(kind)?.split('\t').skip(1).collect()))
 }
 
-/// Returns our verdict in the format of the corpus. Certificates are given in base64.
+/// Verifies a chain and returns the result in the corpus format. Certificates are given in base64.
 fn verdict(roots: &[&str], chain: &[&str], host: &str, allow: &str) -> String {
     let pem = |root: &&str| format!("-----BEGIN CERTIFICATE-----\n{root}\n-----END CERTIFICATE-----\n");
     let Ok(roots) = Roots::parse(roots.iter().map(pem).collect::<String>().as_bytes()) else {

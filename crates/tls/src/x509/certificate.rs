@@ -13,19 +13,19 @@ const ORGANIZATION: &[u8] = &[0x55, 4, 10];
 /// A parsed certificate.
 #[derive(Debug)]
 pub(crate) struct Certificate {
-    /// The complete encoding.
+    /// The certificate's complete DER encoding.
     pub raw: Vec<u8>,
     /// The encoding of `TBSCertificate`, which the signature covers.
     pub signed: Vec<u8>,
-    /// 1, 2 or 3.
+    /// The X.509 version: 1, 2 or 3.
     pub version: i64,
-    /// Big-endian, without leading zeros.
+    /// The serial number, big-endian and without leading zeros.
     pub serial: Vec<u8>,
     pub issuer: Name,
     pub subject: Name,
-    /// Seconds since the Unix epoch.
+    /// Start of the validity period, in seconds since the Unix epoch.
     pub not_before: i64,
-    /// Seconds since the Unix epoch.
+    /// End of the validity period, in seconds since the Unix epoch.
     pub not_after: i64,
     /// The encoding of `SubjectPublicKeyInfo`.
     pub raw_key: Vec<u8>,
@@ -43,7 +43,7 @@ pub(crate) struct Name {
     pub raw: Vec<u8>,
     /// The last common name, or an empty string.
     pub common_name: String,
-    /// The first organization.
+    /// The first organization attribute in the name.
     pub organization: Option<String>,
 }
 
@@ -214,7 +214,7 @@ fn signature_algorithm(identifier: Reader<'_>) -> Option<SignatureAlgorithm> {
 
 /// Returns the hash of `RSASSA-PSS-params` (RFC 4055) if the mask uses the same hash and the salt is as long as it.
 fn pss_hash(parameters: &[u8]) -> Option<Hash> {
-    /// 2.16.840.1.101.3.4.2
+    /// The OID arc of the SHA-2 hash functions, 2.16.840.1.101.3.4.2.
     const SHA2_ARC: &[u8] = &[0x60, 0x86, 0x48, 1, 0x65, 3, 4, 2];
     let hash_of = |mut field: Reader<'_>| {
         let (oid, parameters) = keys::algorithm_identifier(field.sequence()?)?;

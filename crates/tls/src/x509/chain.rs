@@ -68,14 +68,14 @@ impl Pool {
 /// Why a chain was rejected. `Display` gives Go's message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum VerifyError {
-    /// Holds the current time and the limit that it violates, in seconds since the Unix epoch.
+    /// A certificate has expired or is not yet valid. Holds the current time and the violated limit, in seconds since the Unix epoch.
     OutsideValidity {
         now: i64,
         limit: i64,
     },
-    /// Holds the reason and the name of the first rejected candidate, if any certificate had the issuer's name.
+    /// No trusted CA signed the chain. Holds the reason and name of the first rejected candidate, if any certificate had the issuer's name.
     UnknownAuthority(Option<(String, String)>),
-    /// Holds the complete message.
+    /// The certificate is not valid for the host. Holds the complete message.
     Hostname(String),
     UnhandledCriticalExtension,
     NotAuthorizedToSign,
@@ -83,7 +83,7 @@ pub(crate) enum VerifyError {
     TooManyCandidates,
     IncompatibleUsage,
     NameConstraint(String),
-    /// Holds the numbers of chains rejected for their key usage and for their policies.
+    /// No chain satisfies its policy constraints. Holds the numbers of chains rejected for key usage and for policies.
     InvalidPolicies {
         usage: usize,
         policies: usize,

@@ -218,9 +218,9 @@ fn width(ip: IpAddr) -> u32 {
 /// An email address (RFC 2821, section 4.1.2).
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Mailbox {
-    /// Without quotes and escapes.
+    /// The part before the `@`, with quotes and escapes removed.
     local: String,
-    /// In lower case.
+    /// The part after the `@`, in lower case.
     domain: String,
 }
 

@@ -18,7 +18,7 @@ pub(super) const DNS: u8 = primitive(2);
 pub(super) const URI: u8 = primitive(6);
 pub(super) const IP: u8 = primitive(7);
 
-/// 1.3.6.1.5.5.7.1.1
+/// The OID of the Authority Information Access extension, 1.3.6.1.5.5.7.1.1.
 const AUTHORITY_INFO_ACCESS: &[u8] = &[0x2b, 6, 1, 5, 5, 7, 1, 1];
 
 /// The extensions that affect verification.
@@ -27,7 +27,7 @@ pub(crate) struct Extensions {
     pub basic_constraints: Option<BasicConstraints>,
     /// Whether the key usage lists some usages, but not `keyCertSign`.
     pub forbids_cert_sign: bool,
-    /// Empty if the certificate is valid for every purpose.
+    /// The allowed extended key usages. Empty if the certificate is valid for every purpose.
     pub extended_key_usage: Vec<Oid>,
     pub alt_names: Option<AltNames>,
     pub name_constraints: Option<NameConstraints>,
@@ -53,7 +53,7 @@ pub(crate) struct BasicConstraints {
 /// The subject alternative names.
 #[derive(Debug, Default)]
 pub(crate) struct AltNames {
-    /// The extension's value.
+    /// The DER encoding of the extension's value.
     pub raw: Vec<u8>,
     pub dns: Vec<String>,
     pub ips: Vec<IpAddr>,
@@ -130,7 +130,7 @@ impl Extensions {
         const KEY_CERT_SIGN: u8 = 0x04;
         let (bytes, _) = value.bits()?;
         let byte = |index: usize| bytes.get(index).copied().unwrap_or(0);
-        // Nine usages are defined.
+        // RFC 5280 defines nine key usage bits. Ignore any others.
         let has_any = byte(0) != 0 || byte(1) & 0x80 != 0;
         self.forbids_cert_sign = has_any && byte(0) & KEY_CERT_SIGN == 0;
         Some(())
@@ -204,7 +204,7 @@ pub(super) fn ascii(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes).ok().filter(|text| text.is_ascii())
 }
 
-/// Returns the address in 4 or 16 bytes.
+/// Parses an IP address from 4 or 16 bytes.
 pub(super) fn ip(bytes: &[u8]) -> Option<IpAddr> {
     let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
     v4.or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()

@@ -6,14 +6,14 @@
 use super::{Certificate, Names};
 use std::net::IpAddr;
 
-/// From this many names on, an error gives their number instead of listing them.
+/// An error reports the number of names instead of listing them if there are at least this many.
 const LISTED_MAX: usize = 100;
 
 impl Certificate {
     /// Checks that the certificate is valid for `host`, a DNS name or an IP address with optional brackets.
     ///
     /// # Errors
-    /// Returns Go's message.
+    /// Returns Go's message if no SAN matches.
     pub fn verify_hostname(&self, host: &str) -> Result<(), String> {
         let names = self.names();
         let unbracketed = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
@@ -52,7 +52,7 @@ impl Names {
     }
 }
 
-/// Names that are not well-formed host names are compared literally.
+/// Returns whether a DNS SAN matches `host`. Names that are not well-formed host names are compared literally.
 fn matches(pattern: &str, host: &str) -> bool {
     if is_hostname(pattern.strip_prefix("*.").unwrap_or(pattern)) && is_hostname(host.strip_suffix('.').unwrap_or(host))
     {

@@ -6,7 +6,7 @@
 use super::Certificate;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// 2.5.29.32.0
+/// The OID of `anyPolicy`, 2.5.29.32.0.
 const ANY_POLICY: &[u8] = &[0x55, 29, 32, 0];
 
 /// Returns whether `chain`, which starts with the leaf and ends with the root, satisfies its policy constraints.

@@ -1,5 +1,4 @@
-//! Signed tokens (JSON Web Tokens, RFC 7519), as etcd makes and reads them with golang-jwt: claims `username`,
-//! `revision` and `exp`; one method of signing, fixed by the configuration; no leeway.
+//! JSON Web Tokens (RFC 7519), compatible with Go etcd and golang-jwt. The claims are `username`, `revision` and `exp`. Only the configured signing method is accepted, and there is no leeway for clock skew.
 
 use aws_lc_rs::hmac;
 use aws_lc_rs::rand::SystemRandom;
@@ -13,13 +12,13 @@ use std::sync::Arc;
 use tls::keys::{Hash, PublicKey, RsaPrivateKey, Scheme};
 use tracing::warn;
 
-/// Nanoseconds a token lives when no `ttl` is given (etcd `DefaultTTL`).
+/// Default JWT lifetime in nanoseconds (etcd `DefaultTTL`).
 const TTL_DEFAULT_NS: i64 = 300_000_000_000;
 const INVALID_OPTIONS: &str = "auth: invalid auth options";
 const MISSING_KEY: &str = "auth: missing key data";
 const KEY_MISMATCH: &str = "auth: public and private keys don't match";
 
-/// A method of signing.
+/// A JWT signing method.
 struct Method {
     name: &'static str,
     kind: Kind,
@@ -58,7 +57,7 @@ const METHODS: &[Method] = &[
     Method { name: "HS512", kind: Kind::Hmac(hmac::HMAC_SHA512) },
 ];
 
-/// What signs.
+/// A key that signs JWTs.
 enum Signer {
     Hmac(Arc<hmac::Key>),
     Rsa(RsaPrivateKey, Scheme),
@@ -66,7 +65,7 @@ enum Signer {
     Ed(Ed25519KeyPair),
 }
 
-/// What verifies.
+/// A key that verifies JWT signatures.
 enum Verifier {
     Hmac(Arc<hmac::Key>),
     Rsa(PublicKey, Scheme),
@@ -74,20 +73,20 @@ enum Verifier {
     Curve(ParsedPublicKey),
 }
 
-/// Makes and reads signed tokens.
+/// Signs and verifies JWTs.
 pub struct Jwt {
     method: &'static str,
     ttl_s: i64,
-    /// `None`: there is only a public key.
+    /// The signing key, or `None` if only a public key is configured.
     signer: Option<Signer>,
     verifier: Verifier,
 }
 
 impl Jwt {
-    /// By the options of `--auth-token jwt,…`.
+    /// Loads the keys named by the options of `--auth-token=jwt,…`.
     ///
     /// # Errors
-    /// Options or keys are no good.
+    /// An option or key is invalid.
     pub fn new(options: &BTreeMap<&str, &str>) -> Result<Jwt, String> {
         let unknown: Vec<_> =
             options.keys().filter(|key| !["sign-method", "pub-key", "priv-key", "ttl"].contains(key)).collect();
@@ -120,7 +119,7 @@ impl Jwt {
         Ok(jwt)
     }
 
-    /// Keys that belong together verify what they sign.
+    /// Checks that the public and private keys match by signing and verifying a test message.
     fn check_pair(&self) -> Result<(), String> {
         let Some(signer) = &self.signer else { return Ok(()) };
         let probe = b"oxetcd";
@@ -128,17 +127,19 @@ impl Jwt {
         if self.verifier.verifies(probe, &signature) { Ok(()) } else { Err(KEY_MISMATCH.into()) }
     }
 
-    /// A token for the user that rests on this revision of users and roles.
+    /// Returns a JWT for `user` at auth revision `revision`.
     ///
     /// # Errors
-    /// There is no private key, or it does not sign.
+    /// There is no private key, or signing failed.
     pub fn sign(&self, user: &str, revision: u64, now_s: i64) -> Result<String, api::Error> {
         let exp = now_s.saturating_add(self.ttl_s);
         self.sign_claims(&json!({"exp": exp, "revision": revision, "username": user}).to_string())
     }
 
+    /// Returns a JWT with the given JSON claims.
+    ///
     /// # Errors
-    /// As [`Jwt::sign`].
+    /// See [`Jwt::sign`].
     pub fn sign_claims(&self, claims: &str) -> Result<String, api::Error> {
         let verify_only = || api::Error::Other("auth: token signing attempted with verify-only key".into());
         let signer = self.signer.as_ref().ok_or_else(verify_only)?;
@@ -148,7 +149,7 @@ impl Jwt {
         Ok(format!("{signed}.{}", BASE64.encode(signature)))
     }
 
-    /// Whose token it is, if it is good now.
+    /// Verifies a JWT and returns its user, or `None` if it is invalid or expired.
     pub fn user(&self, token: &str, now_s: i64) -> Option<User> {
         let (signed, signature) = token.rsplit_once('.')?;
         let (head, claims) = signed.split_once('.')?;
@@ -162,24 +163,24 @@ impl Jwt {
         let claims = object(claims)?;
         in_time(&claims, now_s)?;
         let name = claims.get("username")?.as_str()?.to_owned();
-        // Go reads numbers as floating-point ones. `as` cuts what is out of range.
+        // Go decodes JSON numbers as floats. The cast saturates values that are out of range.
         let revision = claims.get("revision")?.as_f64()? as u64;
         Some(User { name, revision: Some(revision), login_revision: Some(revision) })
     }
 }
 
-/// With a key that everybody knows: for the fuzzer.
+/// Returns a JWT signer with a fixed, public HMAC key, for fuzzing.
 #[doc(hidden)]
 pub fn with_known_key() -> Jwt {
-    let method = METHODS.iter().find(|method| method.name == "HS256").expect("it is in the table");
-    Jwt::with_keys(method, 300, Some(b"known"), None).expect("any key will do")
+    let method = METHODS.iter().find(|method| method.name == "HS256").expect("HS256 is a supported method");
+    Jwt::with_keys(method, 300, Some(b"known"), None).expect("HMAC accepts any key")
 }
 
 fn object(text: &str) -> Option<serde_json::Map<String, Value>> {
     serde_json::from_slice(&BASE64.decode(text).ok()?).ok()
 }
 
-/// `exp` and `nbf`, where there are any, in whole seconds.
+/// Checks the optional `exp` and `nbf` claims at one-second resolution. Returns `None` if the token is not valid at `now_s`.
 fn in_time(claims: &serde_json::Map<String, Value>, now_s: i64) -> Option<()> {
     let number = |name: &str| match claims.get(name) {
         None => Some(None),
@@ -242,7 +243,7 @@ fn unusable_public_key(cause: impl std::fmt::Display) -> String {
 
 impl Signer {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, String> {
-        let failed = |_| "auth: the private key does not sign".to_owned();
+        let failed = |_| "auth: failed to sign with priv-key".to_owned();
         Ok(match self {
             Signer::Hmac(key) => hmac::sign(key, message).as_ref().to_vec(),
             Signer::Rsa(key, scheme) => {
@@ -253,7 +254,7 @@ impl Signer {
         })
     }
 
-    /// What verifies its signatures.
+    /// Returns the verification key that matches this signing key.
     fn verifier(&self, kind: Kind) -> Result<Verifier, String> {
         match self {
             Signer::Hmac(key) => Ok(Verifier::Hmac(key.clone())),
@@ -342,7 +343,7 @@ mod tests {
         assert_eq!(small.user(&none, NOW), None);
     }
 
-    /// etcd #15676: claims that are missing or of the wrong kind ended the process.
+    /// Missing or mistyped JWT claims used to crash Go etcd (etcd #15676).
     #[test]
     fn claims_that_are_missing_or_strange_make_no_user() {
         let jwt = jwt("HS256", Some("hmac.key"), None).unwrap();
@@ -354,7 +355,7 @@ mod tests {
         let user = |claims: &str| jwt.user(&forge(claims), NOW);
         let root =
             |revision| Some(User { name: "root".into(), revision: Some(revision), login_revision: Some(revision) });
-        assert_eq!(user(r#"{"username":"root","revision":3}"#), root(3), "without an end");
+        assert_eq!(user(r#"{"username":"root","revision":3}"#), root(3), "the exp claim is optional");
         assert_eq!(user(r#"{"username":"root","revision":3.9,"nbf":1800000000}"#), root(3));
         assert_eq!(user(r#"{"username":"root","revision":-1}"#), root(0));
         for claims in [

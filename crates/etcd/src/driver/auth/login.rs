@@ -1,5 +1,4 @@
-//! What has to be done with passwords before anything is proposed (etcd `Authenticate`, `UserAdd`, `UserChangePassword`).
-//! No password gets into a request for the core, nor so into the log or a message about it.
+//! Verifies and hashes passwords before a request is proposed (etcd `Authenticate`, `UserAdd`, `UserChangePassword`). Plaintext passwords never reach the core thread, so they cannot appear in the raft log or in log messages.
 
 use super::super::door::Door;
 use api::Error;
@@ -8,7 +7,7 @@ use bytes::Bytes;
 use server::{Request, Response, Who};
 use store::Applied;
 
-/// A token for a name and a password. A password that was checked before it was changed is checked again.
+/// Verifies a name and password and returns a token. Starts over if the auth revision changed meanwhile, because the password may have changed.
 pub async fn login(door: &Door, r: pb::AuthenticateRequest) -> Result<Response, Error> {
     let auth = &door.shared.auth;
     catch_up(door).await?;
@@ -30,7 +29,7 @@ pub async fn login(door: &Door, r: pb::AuthenticateRequest) -> Result<Response, 
         let Response::TokenAssigned { response, auth_revision } =
             door.ask(Who::Stranger, Request::AssignToken(assign)).await?
         else {
-            return Err(Error::Other("not the answer to a login".into()));
+            return Err(Error::Other("internal error: unexpected response to a login".into()));
         };
         let response = auth.passwords.run(auth.finish(response, r.name.clone(), auth_revision)).await?;
         if applied.auth().revision() == door.shared.applied.load().auth().revision() {
@@ -39,17 +38,16 @@ pub async fn login(door: &Door, r: pb::AuthenticateRequest) -> Result<Response, 
     }
 }
 
-/// Waits until this member knows what was applied anywhere when it was asked.
+/// Performs a linearizable read, so that this member has applied everything committed before the call.
 async fn catch_up(door: &Door) -> Result<(), Error> {
     let linearize = Request::MemberList(pb::MemberListRequest { linearizable: true });
     door.ask(Who::Member, linearize).await.map(drop)
 }
 
-/// Whether a new password is worth its hash: logins wait in the same pool, and must not for those who are refused anyway. What
-/// counts in the end is decided when the entry is applied.
+/// Checks that the caller is an administrator before a new password is hashed, so that unauthorized requests cannot delay logins in the shared bcrypt pool. The authoritative check runs at apply time.
 ///
 /// # Errors
-/// Why not, in the newest state there is.
+/// The caller is not authorized, even after this member has caught up.
 pub async fn may_change_users(door: &Door, who: &Who) -> Result<(), Error> {
     let check = || {
         let applied = door.shared.applied.load_full();
@@ -58,7 +56,7 @@ pub async fn may_change_users(door: &Door, who: &Who) -> Result<(), Error> {
     if check().is_ok() {
         return Ok(());
     }
-    // This member may be behind the one that made the caller an administrator.
+    // This member may not have applied the entry that made the caller an administrator yet.
     catch_up(door).await?;
     check()
 }
@@ -74,7 +72,7 @@ fn stored_password(applied: &Applied, name: &str) -> Result<Bytes, Error> {
     }
 }
 
-/// Puts a hash in a new password's place; `None`: there is none in this request.
+/// Returns the new password in `request` that must be hashed, if any.
 pub fn new_password(request: &Request) -> Option<&str> {
     match request {
         Request::UserAdd(r) => (!has_no_password(r)).then_some(r.password.as_str()),
@@ -87,7 +85,7 @@ fn has_no_password(r: &pb::AuthUserAddRequest) -> bool {
     r.options.is_some_and(|options| options.no_password)
 }
 
-/// The request as it is proposed: with the hash, and without the password, be it of a user who is to have none.
+/// Replaces the request's plaintext password with `hashed`. The plaintext is cleared even for a user created with `no_password`.
 pub fn with_hash(request: Request, hashed: Option<String>) -> Request {
     match request {
         Request::UserAdd(r) => Request::UserAdd(pb::AuthUserAddRequest {

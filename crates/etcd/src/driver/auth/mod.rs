@@ -1,12 +1,12 @@
-//! Credentials: whose they are, and how clients get them.
+//! Authentication: verifies credentials and issues tokens.
 //!
 //! ```text
-//! network threads: token ─► provider ─► Who ─► core, readers, hub (which ask what it may do)
-//!                  name, password ─► login ─► pool: bcrypt, signatures ─► core: the token's entry
-//! core: what the log says of tokens ─► provider
+//! network threads: token ─► provider ─► Principal ─► core, readers, hub (which check permissions)
+//!                  name, password ─► login ─► pool: bcrypt, signatures ─► core: proposes the token
+//! core: applied token changes ─► provider
 //! ```
 //!
-//! Passwords get no further than the pool, which is bounded: a flood of them delays only one another.
+//! Passwords are processed only in a bounded thread pool, so a flood of logins delays only other logins.
 
 mod jwt;
 mod login;
@@ -30,45 +30,44 @@ use std::time::Duration;
 use store::Applied;
 use tokio::time::{Instant, sleep};
 
-/// How soon a token that this member does not know yet is looked at again; less and less often, since anybody can make
-/// tokens up …
+/// Initial delay before rechecking a token that this member may not have applied yet. The delay doubles, because forged tokens must stay cheap.
 pub(super) const PACE: Duration = Duration::from_millis(2);
-/// … down to this.
+/// Maximum delay between checks while waiting for this member to catch up.
 pub(super) const PACE_MAX: Duration = Duration::from_millis(250);
 
-/// What the threads of a member share of credentials.
+/// Authentication state shared by all threads of the member.
 pub struct Auth {
     pub provider: Provider,
     pub passwords: Passwords,
     clock: Clock,
-    /// How long a token may stay unknown because this member is behind.
+    /// How long to wait for a lagging member to apply the entry that assigned a token.
     patience: Duration,
 }
 
-/// What becomes of credentials.
+/// The result of checking a caller's credentials.
 #[derive(Debug)]
 pub enum Judged {
     Known(Who),
-    /// This member may be behind the entry that the token came with: to be looked at again.
+    /// This member may not have applied the entry that assigned the token. Retry later.
     Early,
 }
 
 impl Auth {
-    /// As the configuration says. `patience`: how long a request may take (etcd `ReqTimeout`).
+    /// Creates the token provider and starts the password pool. `timeout` is the request timeout (etcd `ReqTimeout`).
     ///
     /// # Errors
-    /// Options of tokens, or the keys they name, are no good.
+    /// The `--auth-token` options or key files are invalid.
     pub fn new(config: &Config, clock: Clock, patience: Duration) -> Result<Auth, Fatal> {
         let provider = Provider::new(&config.auth_token, config.auth_token_ttl).map_err(Fatal::new)?;
         Ok(Auth { provider, passwords: Passwords::start(config.bcrypt_cost)?, clock, patience })
     }
 
-    /// Follows the log.
+    /// Applies a token change from the raft log.
     pub fn change(&self, change: TokenChange) {
         self.provider.change(change, self.clock.now_ms());
     }
 
-    /// What makes a token, as [`Provider::finish`] has it, with the newest keys.
+    /// Returns a job that produces the final login response with the current keys. See [`Provider::issue_token`].
     pub fn finish(
         &self,
         response: pb::AuthenticateResponse,
@@ -78,7 +77,7 @@ impl Auth {
         self.provider.finish(response, user, auth_revision, self.clock.now_ms())
     }
 
-    /// Whose credentials these are. A token goes before a certificate.
+    /// Resolves the caller's credentials to a principal. A token takes precedence over a client certificate.
     pub fn judge(&self, caller: &Caller, applied: &Applied) -> Judged {
         if let Some(who) = &caller.principal {
             return Judged::Known(who.clone());
@@ -86,7 +85,7 @@ impl Auth {
         let Some(token) = &caller.token else { return Judged::Known(certified(caller)) };
         let user = match self.provider.user(token, self.clock.now_ms()) {
             Some(user) => Ok(user),
-            // Without authentication it does not matter what the token is.
+            // Wait for an unknown token only if auth is enabled; otherwise the token is irrelevant.
             None if applied.auth().is_enabled() && self.provider.may_come(token, applied.index()) => {
                 return Judged::Early;
             }
@@ -96,8 +95,7 @@ impl Auth {
         Judged::Known(Who::Client(Arc::new(Client { user, token: Some(token.clone()) })))
     }
 
-    /// A token that nobody knew here when it came, since this member was behind `auth enable`, and that is good now that it has
-    /// caught up for a linearizable read.
+    /// Rechecks a token that was unknown when its request arrived. The member may have applied `auth enable` and the login while it caught up for a linearizable read.
     pub fn judge_again(&self, who: Who, applied: &Applied) -> Who {
         let Who::Client(client) = &who else { return who };
         let (Err(api::Error::InvalidAuthToken), Some(token)) = (&client.user, &client.token) else { return who };
@@ -107,7 +105,7 @@ impl Auth {
         }
     }
 
-    /// The same at once: a token that this member does not know is no good.
+    /// Authenticates the caller without waiting. A token that this member has not applied yet is invalid.
     pub fn judge_now(&self, caller: &Caller, applied: &Applied) -> Who {
         match self.judge(caller, applied) {
             Judged::Known(who) => who,
@@ -119,7 +117,7 @@ impl Auth {
         }
     }
 
-    /// The same for those who can wait until this member has caught up.
+    /// Authenticates the caller, waiting up to the request timeout for this member to apply the token's entry.
     pub async fn judge_patiently(&self, caller: &Caller, applied: impl Fn() -> Arc<Applied>) -> Who {
         let (deadline, mut pace) = (Instant::now() + self.patience, PACE);
         while Instant::now() < deadline {
@@ -133,7 +131,7 @@ impl Auth {
     }
 }
 
-/// Refuses a token. The log has what tells it from others, as in etcd, and not the token.
+/// Logs an invalid token and returns the error. As in Go etcd, only a fingerprint of the token is logged.
 fn unknown(token: &str) -> api::Error {
     let sum = Sha256::digest(token);
     let fingerprint: String = sum.iter().take(6).map(|byte| format!("{byte:02x}")).collect();
@@ -141,22 +139,22 @@ fn unknown(token: &str) -> api::Error {
     api::Error::InvalidAuthToken
 }
 
-/// A client that the transport knows by its certificate.
+/// Returns the principal named by the client certificate's common name, or the anonymous principal.
 fn certified(caller: &Caller) -> Who {
     let Some(name) = &caller.common_name else { return Who::Stranger };
     let user = User { name: name.clone(), revision: None, login_revision: None };
     Who::Client(Arc::new(Client { user: Ok(user), token: None }))
 }
 
-/// What reads bytes from outside, opened to the fuzzer.
+/// Parsers of untrusted input, exposed for fuzzing.
 #[doc(hidden)]
 pub mod decoders {
-    /// A token with these claims, whatever they are.
+    /// Signs arbitrary, possibly malformed JWT claims with the fuzzing key.
     pub fn signed_token(claims: &str) -> String {
-        super::jwt::with_known_key().sign_claims(claims).expect("it has a key")
+        super::jwt::with_known_key().sign_claims(claims).expect("the fuzzing key can sign")
     }
 
-    /// Whose token it is, and of which revision of users and roles.
+    /// Verifies a JWT with the fuzzing key, and returns its user name and auth revision.
     pub fn token_user(token: &str, now_s: i64) -> Option<(String, u64)> {
         let user = super::jwt::with_known_key().user(token, now_s)?;
         Some((user.name, user.revision.unwrap_or(0)))

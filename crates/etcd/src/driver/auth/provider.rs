@@ -1,4 +1,4 @@
-//! Kinds of tokens (`--auth-token`): simple ones, which members keep; signed ones, which carry what they say; none.
+//! The token providers that `--auth-token` selects: simple tokens stored by each member, self-contained JWTs, or none.
 
 use super::signing::Signing;
 use api::pb::etcdserverpb as pb;
@@ -9,25 +9,25 @@ use server::{TokenChange, Tokens, token_index};
 use std::time::{SystemTime, UNIX_EPOCH};
 use tracing::warn;
 
-/// Seconds a simple token lives when none are given (etcd `simpleTokenTTLDefault`).
+/// Default lifetime of a simple token in seconds (etcd `simpleTokenTTLDefault`).
 const TTL_DEFAULT: u64 = 300;
-/// The drawn part of a simple token, etcd's length and letters.
+/// Length of the random prefix of a simple token, as in Go etcd.
 const PREFIX: usize = 16;
 const LETTERS: &[u8; 52] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
 
-/// Makes and judges tokens.
+/// Issues and validates auth tokens.
 pub enum Provider {
     Simple(Mutex<Tokens>),
     Jwt(Signing),
-    /// Nobody gets a token, and none is good: only certificates tell who calls.
+    /// No tokens are issued or accepted, so only client certificates identify callers.
     None,
 }
 
 impl Provider {
-    /// `text`: `kind[,option=value…]`, well-formed already.
+    /// Creates a provider from the `--auth-token` value `kind[,option=value…]`, whose syntax is already validated.
     ///
     /// # Errors
-    /// Options or keys are no good; texts are etcd's.
+    /// An option or key is invalid. The messages match Go etcd's.
     pub fn new(text: &str, ttl_s: u64) -> Result<Provider, String> {
         let mut parts = text.split(',');
         match parts.next().unwrap_or_default() {
@@ -45,14 +45,14 @@ impl Provider {
         }
     }
 
-    /// Follows the log.
+    /// Applies a token change from the raft log. Only simple tokens are affected.
     pub fn change(&self, change: TokenChange, now_ms: u64) {
         if let Provider::Simple(tokens) = self {
             tokens.lock().change(change, now_ms);
         }
     }
 
-    /// Whose token it is, if it is good.
+    /// Returns the token's user, or `None` if the token is invalid.
     pub fn user(&self, token: &str, now_ms: u64) -> Option<User> {
         match self {
             Provider::Simple(tokens) => tokens.lock().user(token, now_ms),
@@ -61,7 +61,7 @@ impl Provider {
         }
     }
 
-    /// Of the files with keys, where there are any.
+    /// Returns reload statistics for the JWT key files, or `None` if JWTs are not used.
     pub fn figures(&self) -> Option<FileFigures> {
         match self {
             Provider::Jwt(signing) => Some(signing.figures()),
@@ -69,15 +69,15 @@ impl Provider {
         }
     }
 
-    /// Whether an unknown token may be one of an entry that is not applied yet.
+    /// Returns whether an unknown token may have been assigned by an entry that is not applied yet.
     pub fn may_come(&self, token: &str, applied: u64) -> bool {
         matches!(self, Provider::Simple(_)) && token_index(token).is_some_and(|index| index >= applied)
     }
 
-    /// What a token that is asked for begins with.
+    /// Returns the random prefix for a new simple token, or an empty string for other providers.
     ///
     /// # Errors
-    /// The system gives no random numbers.
+    /// The system's random number generator failed.
     pub fn prefix(&self) -> Result<String, api::Error> {
         match self {
             Provider::Simple(_) => draw(),
@@ -85,7 +85,7 @@ impl Provider {
         }
     }
 
-    /// What makes the token out of what the log made of it, where that takes time: to be run in the pool.
+    /// Returns a job that turns the applied login result into the client's response. It may sign a JWT, which is slow, so run it on the password pool.
     pub fn finish(
         &self,
         response: pb::AuthenticateResponse,
@@ -108,7 +108,7 @@ impl Provider {
     }
 }
 
-/// Letters, each as likely as the others.
+/// Generates a token prefix of uniformly random letters.
 fn draw() -> Result<String, api::Error> {
     let mut prefix = String::with_capacity(PREFIX);
     let mut bytes = [0; 2 * PREFIX];
@@ -121,7 +121,7 @@ fn draw() -> Result<String, api::Error> {
     Ok(prefix)
 }
 
-/// Seconds since 1970.
+/// Returns the current Unix time in seconds.
 fn now_s() -> i64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     i64::try_from(now.as_secs()).unwrap_or(i64::MAX)

@@ -1,5 +1,4 @@
-//! The keys of signed tokens as files that change: those that go together take the place of those in use, without a
-//! restart; else the old ones stay. Tokens of the old keys end with them, and clients log in again.
+//! Reloads the JWT key files when they change, without a restart. If the new keys are invalid or mismatched, the old ones stay in use. After a reload, tokens signed with the old keys are rejected and clients must log in again.
 
 use super::jwt::Jwt;
 use arc_swap::ArcSwap;
@@ -10,10 +9,10 @@ use std::sync::Arc;
 use tls::{Stamp, stamp};
 use tracing::{info, warn};
 
-/// How often the files are looked at: for each call it would cost more than the rest of the call.
+/// Interval between checks for changed JWT key files. A check per request would cost more than the request itself.
 const LOOK_EVERY_MS: u64 = 1000;
 
-/// Options of `--auth-token=jwt,…`, and the keys that they name.
+/// The JWT keys named by `--auth-token=jwt,…`, reloaded when their files change.
 pub struct Signing {
     options: BTreeMap<String, String>,
     jwt: ArcSwap<Jwt>,
@@ -22,9 +21,9 @@ pub struct Signing {
 
 struct Files {
     looked_ms: u64,
-    /// Of those that were read last, whether or not they were any good.
+    /// Metadata of the key files at the last load attempt, whether or not it succeeded.
     stamps: Vec<Stamp>,
-    /// Why the newest are no good.
+    /// The error of the last reload, if it failed.
     stale: Option<String>,
     figures: FileFigures,
 }
@@ -38,8 +37,10 @@ fn stamps(options: &BTreeMap<String, String>) -> Vec<Stamp> {
 }
 
 impl Signing {
+    /// Loads the JWT keys.
+    ///
     /// # Errors
-    /// Options or keys are no good.
+    /// An option or key is invalid.
     pub fn new(options: BTreeMap<String, String>) -> Result<Signing, String> {
         let stamps = stamps(&options);
         let figures = FileFigures { side: "token", ..FileFigures::default() };
@@ -47,9 +48,9 @@ impl Signing {
         Ok(Signing { options, jwt, files: Mutex::new(Files { looked_ms: 0, stamps, stale: None, figures }) })
     }
 
-    /// The newest keys that go together, or those of a moment ago.
+    /// Returns the most recent valid keys. File changes are noticed within `RELOAD_INTERVAL_MS`.
     pub fn newest(&self, now_ms: u64) -> Arc<Jwt> {
-        // One looks, and nobody waits for him: each call with a token comes by here.
+        // Every request with a token runs this, so do not block while another thread checks the files.
         if let Some(mut files) = self.files.try_lock()
             && now_ms >= files.looked_ms + LOOK_EVERY_MS
         {
@@ -59,7 +60,7 @@ impl Signing {
         self.jwt.load_full()
     }
 
-    /// How often they changed, after a look at the files.
+    /// Checks the key files for changes and returns the reload statistics.
     pub fn figures(&self) -> FileFigures {
         let mut files = self.files.lock();
         self.look(&mut files);
@@ -67,10 +68,10 @@ impl Signing {
     }
 
     fn look(&self, files: &mut Files) {
-        // Before they are read: what is written meanwhile is seen the next time.
+        // Record the metadata before reading, so that the next check detects a concurrent write.
         let stamps = stamps(&self.options);
         let has_changed = stamps != files.stamps;
-        // What failed may have been the reading: those that are no good are read again.
+        // Retry after a failure even if the files are unchanged, because the read error may have been transient.
         if !has_changed && files.stale.is_none() {
             return;
         }
@@ -82,14 +83,14 @@ impl Signing {
                 self.jwt.store(jwt);
                 files.stale = None;
                 files.figures.reloads += 1;
-                info!("keys of signed tokens have changed; tokens of the old ones are no good any more");
+                info!("reloaded JWT keys; tokens signed with the previous keys are no longer valid");
             }
             Err(error) => {
                 if has_changed || files.stale.as_ref() != Some(&error) {
                     files.figures.failures += 1;
                     warn!(
                         error,
-                        "keys of signed tokens have changed and are no good; those that were read before stay in use"
+                        "failed to reload JWT keys; keeping the previous keys"
                     );
                 }
                 files.stale = Some(error);
@@ -125,7 +126,7 @@ mod tests {
         let figures = signing.figures();
         assert_eq!((figures.reloads, figures.failures, figures.stale), (0, 1, true));
         put("ed2.pub", "pub");
-        assert!(is_good(&old, 2 * LOOK_EVERY_MS - 1), "nobody has looked yet");
+        assert!(is_good(&old, 2 * LOOK_EVERY_MS - 1), "the reload interval has not elapsed yet");
         assert!(!is_good(&old, 2 * LOOK_EVERY_MS));
         let new = signing.newest(0).sign("root", 1, 0).unwrap();
         assert!(is_good(&new, 0));

@@ -1,8 +1,8 @@
-//! `--discovery-token`: founders meet in another etcd (etcd `v3discovery`).
+//! Implements `--discovery-token`: initial members find each other through another etcd cluster (etcd `v3discovery`).
 //!
 //! ```text
-//! /_etcd/registry/TOKEN/_config/size       how many they shall be, put there beforehand
-//! /_etcd/registry/TOKEN/members/ID         name=url,name=url: each puts its own; the first so many are the founders
+//! /_etcd/registry/TOKEN/_config/size       the cluster size, set in advance
+//! /_etcd/registry/TOKEN/members/ID         name=url,name=url; the first `size` to register form the cluster
 //! ```
 
 use crate::config::Config;
@@ -14,13 +14,13 @@ use std::time::Duration;
 use tracing::{info, warn};
 
 const PREFIX: &str = "/_etcd/registry";
-/// The wait between attempts doubles so often: 2 s to 256 s. They never end, as in etcd.
+/// Maximum exponent of the retry backoff, which grows from 2 s to 256 s. As in Go etcd, retries never stop.
 const DOUBLINGS_MAX: u32 = 8;
 
-/// Why no cluster came of it.
+/// The reason that discovery failed.
 #[derive(Debug)]
 enum Failure {
-    /// Told as etcd tells it.
+    /// A permanent failure, with Go etcd's error text.
     Refused(&'static str),
     Client(Error),
 }
@@ -34,16 +34,14 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Puts this member (`own`, as `--initial-cluster` would have it) into the registry and waits for the others. Answers all
-/// founders as `--initial-cluster` would have them.
+/// Registers this member with the discovery service, waits for the others, and returns all initial members. `local` and the result use the `--initial-cluster` format.
 ///
 /// # Errors
-/// etcd's text, and what helps.
+/// Discovery failed. The message is Go etcd's, plus a hint.
 pub fn join(config: &Config, id: u64, own: &str) -> Result<String, String> {
     let failed = |why: &dyn fmt::Display| {
         format!(
-            "failed to join discovery cluster ({why}): a discovery token founds one cluster and no other; make a new one for \
-             a new cluster, and put its size under {PREFIX}/TOKEN/_config/size at {}",
+            "failed to join discovery cluster ({why}): a discovery token can bootstrap only one cluster; for a new cluster, generate a new token and put the cluster size under {PREFIX}/TOKEN/_config/size at {}",
             config.discovery_endpoints.join(",")
         )
     };
@@ -86,7 +84,7 @@ fn settings(config: &Config) -> client::Config {
     }
 }
 
-/// `None`: TLS only where an endpoint's scheme asks for it.
+/// Returns the TLS settings for the discovery client. With `None`, each endpoint's scheme decides whether TLS is used.
 fn tls(config: &Config) -> Option<tls::Settings> {
     let settings = tls::Settings {
         cert: config.discovery_cert.clone(),
@@ -113,7 +111,7 @@ struct Discovery {
     request_timeout: Duration,
     token: String,
     own_key: String,
-    /// Attempts that failed since the last that did not.
+    /// Number of consecutive failed attempts.
     failures: u32,
 }
 
@@ -130,7 +128,7 @@ impl Discovery {
         }
     }
 
-    /// A client whose next call has the time that a request may take.
+    /// Returns the discovery client with the request timeout applied.
     fn client(&self) -> Client {
         self.client.with_timeout(self.request_timeout)
     }
@@ -142,7 +140,7 @@ impl Discovery {
         tokio::time::sleep(wait).await;
     }
 
-    /// Who is there, how many there shall be, and as of which revision; again and again until the service answers.
+    /// Returns the registered members, the expected cluster size and the revision of the read. Retries until the discovery service responds.
     async fn check(&mut self) -> Result<(Registry, usize, i64), Failure> {
         loop {
             match self.look().await {
@@ -204,7 +202,7 @@ impl Discovery {
         let mut watch = self.client.watch(request);
         info!("clusterSize" = size, "found-peers" = registry.members.len(), "waiting for peers from discovery service");
         while registry.members.len() < size {
-            let ended = || Error::WatchCanceled("the service ended the watch".into());
+            let ended = || Error::WatchCanceled("the discovery service closed the watch".into());
             let response = watch.next().await?.ok_or_else(ended)?;
             let puts = response.events.iter().filter(|event| event.r#type() == EventType::Put);
             puts.filter_map(|event| event.kv.as_ref()).for_each(|kv| registry.add(kv));
@@ -223,10 +221,10 @@ fn parse_size(value: &[u8]) -> Option<usize> {
     size.and_then(|size| usize::try_from(size).ok()).filter(|size| *size > 0)
 }
 
-/// What a registry's answers make of the founders, `own` being this member's key; for the fuzzer.
+/// Computes the initial cluster from raw discovery service data, for fuzzing. `local` is this member's registry key.
 ///
 /// # Errors
-/// etcd's text.
+/// The size or a peer URL is invalid, or the cluster is full.
 pub fn founders_of(size: &[u8], own: &str, members: &[KeyValue]) -> Result<String, String> {
     let size = parse_size(size).ok_or("discovery: size key is bad")?;
     let mut registry = Registry::default();
@@ -237,7 +235,7 @@ pub fn founders_of(size: &[u8], own: &str, members: &[KeyValue]) -> Result<Strin
     }
 }
 
-/// The end of the range of all keys with this prefix, which ends with a letter.
+/// Returns the range end that selects all keys with `prefix`, which must end with a letter.
 fn prefix_end(prefix: &str) -> Vec<u8> {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
@@ -246,7 +244,7 @@ fn prefix_end(prefix: &str) -> Vec<u8> {
     end
 }
 
-/// Who has registered: key and value, by the revision of its first put.
+/// The members registered with the discovery service, as (create revision, key, value) in registration order.
 #[derive(Debug, Default)]
 struct Registry {
     members: Vec<(i64, String, String)>,
@@ -268,7 +266,7 @@ impl Registry {
         warn!("memberKey" = key, "memberInfo" = value, "{fault}");
     }
 
-    /// Whether `own` is among the first `size`, or can still be.
+    /// Returns whether the member with key `local` is, or can still become, one of the first `size` to register.
     fn has_room(&self, own: &str, size: usize) -> bool {
         self.members.len() < size || self.members[..size].iter().any(|(_, key, _)| key == own)
     }
@@ -318,7 +316,7 @@ mod tests {
         };
         assert_eq!(asked.tls, Some(expected));
         config = Config { discovery_insecure_transport: false, ..Config::default() };
-        assert_eq!(settings(&config).tls, Some(tls::Settings::default()), "TLS without a file of its own");
+        assert_eq!(settings(&config).tls, Some(tls::Settings::default()), "TLS should be enabled even without certificate files");
         config = Config { discovery_user: "u:p".into(), ..Config::default() };
         assert_eq!(settings(&config).user, Some(("u".into(), "p".into())));
     }

@@ -1,4 +1,4 @@
-//! What the members that the flags name say of themselves, before this one is a member (etcd `cluster_util.go`).
+//! Queries the configured peers for their membership and versions before this member starts (etcd `cluster_util.go`).
 
 use super::running::Running;
 use crate::config::{Config, Named, Url};
@@ -10,28 +10,29 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// How long a member of a running cluster may take to answer (etcd `GetClusterFromRemotePeers`).
+/// Timeout for fetching the member list from a peer (etcd `GetClusterFromRemotePeers`).
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a founder's peer, which perhaps does not run yet, may take to take the connection (etcd
-/// `BootstrapTimeoutEffective`). A peer that accepts gets [`MEMBERS_TIMEOUT`] to answer, because otherwise a member that lost
-/// its data would be bootstrapped again whenever its peers are busy. Members close incoming connections while they ask, so
-/// they never wait for one another.
+/// Dial timeout for the peers of a new cluster, which may not be running yet (etcd `BootstrapTimeoutEffective`).
+///
+/// A peer that accepts gets [`MEMBERS_TIMEOUT`] to respond. Otherwise a member that lost its data would bootstrap again whenever its peers are busy. Members close incoming connections during this check, so they never wait for one another.
 const FOUNDING_DIAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause before a cluster that has not agreed on its version yet is asked again.
+/// Delay before querying a cluster again if it has not decided its version yet.
 const VERSION_RETRY: Duration = Duration::from_millis(200);
 
-/// The peers that the flags name, this member left out.
+/// A client for the configured initial members, excluding this one.
 pub struct Others<'a> {
     config: &'a Config,
-    /// In the order in which they are asked.
+    /// Peer URLs in the order in which they are queried.
     urls: Vec<&'a Url>,
     connector: Arc<dyn Connector>,
     runtime: tokio::runtime::Runtime,
 }
 
 impl<'a> Others<'a> {
+    /// Creates a client for all members in `urls_map` except this one.
+    ///
     /// # Errors
-    /// The operating system gives no network.
+    /// The tokio runtime could not be created.
     pub fn new(config: &'a Config, named: &'a Named, connector: Arc<dyn Connector>) -> Result<Others<'a>, String> {
         let others = named.iter().filter(|(name, _)| **name != config.name);
         let mut urls: Vec<&Url> = others.flat_map(|(_, urls)| urls).collect();
@@ -67,10 +68,10 @@ impl<'a> Others<'a> {
         Ok(())
     }
 
-    /// The cluster of the first that answers.
+    /// Returns the cluster reported by the first peer that responds.
     ///
     /// # Errors
-    /// Nobody does.
+    /// No peer responded.
     pub fn cluster(&self) -> Result<Running, String> {
         let asker = self.asker(MEMBERS_TIMEOUT, MEMBERS_TIMEOUT);
         for url in &self.urls {
@@ -84,11 +85,10 @@ impl<'a> Others<'a> {
         Err(text.into())
     }
 
-    /// Whether this release can be a member: no cluster version that is known is out of its range, and one at least is in
-    /// it (etcd `isCompatibleWithCluster`). A cluster that was only just founded may still have to agree on one.
+    /// Checks that this release can join: at least one peer reports a cluster version, and all reported versions are supported (etcd `isCompatibleWithCluster`). Retries while a new cluster is still deciding its version.
     ///
     /// # Errors
-    /// It can't.
+    /// The cluster version is unsupported or remains undecided.
     pub fn check_versions(&self, running: &Running, own: u64) -> Result<(), String> {
         let timeout = Duration::from_secs(5) + 2 * Duration::from_millis(self.config.election_timeout);
         let asker = self.asker(timeout, timeout);
@@ -114,7 +114,7 @@ async fn cluster_at(asker: &Asker, url: &str) -> Result<Running, String> {
     Ok(Running { id, members })
 }
 
-/// Asks a member at one URL after another.
+/// Tries `query` on each of the member's peer URLs until it succeeds.
 async fn ask_member<T, F>(member: &MemberInfo, ask: impl Fn(peer::Url) -> F) -> Result<T, String>
 where
     F: Future<Output = Result<T, peer::Unanswered>>,
@@ -129,7 +129,7 @@ where
     Err(last)
 }
 
-/// What each one that answers has for the cluster's version.
+/// Returns the cluster version reported by each member that responds.
 async fn cluster_versions(asker: &Asker, members: &[&MemberInfo]) -> Vec<(u64, String)> {
     let mut asking = JoinSet::new();
     for member in members {
@@ -153,7 +153,7 @@ async fn cluster_versions(asker: &Asker, members: &[&MemberInfo]) -> Vec<(u64, S
     versions
 }
 
-/// The first answer counts: it comes from a linearizable read.
+/// Returns whether a downgrade is in progress. The first response is sufficient because it comes from a linearizable read.
 async fn is_downgrading(asker: &Asker, members: &[&MemberInfo]) -> bool {
     for member in members {
         let ask = |url| async move { peer::downgrade_enabled(asker, &url).await };
@@ -170,18 +170,18 @@ async fn is_downgrading(asker: &Asker, members: &[&MemberInfo]) -> bool {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Incompatible {
-    /// Nobody told a version.
+    /// No member reported a cluster version.
     Undecided,
-    /// Who told which one, and the lowest and highest that would do.
+    /// The member's ID, the cluster version that it reported, and the lowest and highest supported versions.
     OutOfRange(u64, String, Version, Version),
 }
 
 impl Incompatible {
     fn text(&self) -> String {
         let why = match self {
-            Incompatible::Undecided => "no member told the cluster's version: try again when it has one".to_owned(),
+            Incompatible::Undecided => "no member reported a cluster version; retry once the cluster has decided it".to_owned(),
             Incompatible::OutOfRange(id, told, low, high) => format!(
-                "member {id:x} says that the cluster version is {told}, while this server {} can join {low} to {high}",
+                "member {id:x} reports cluster version {told}, but this server ({}) can only join versions {low} to {high}",
                 version::SERVER
             ),
         };
@@ -189,10 +189,10 @@ impl Incompatible {
     }
 }
 
-/// While a cluster is being downgraded to the version before ours, only that is joined which is still above.
+/// Checks the reported cluster versions against the supported range. During a downgrade, only a cluster that is one minor version above this server can be joined.
 fn compatible(told: &[(u64, String)], downgrading: bool) -> Result<(), Incompatible> {
-    let own = Version::parse(version::CLUSTER).expect("a constant");
-    let lowest = Version::parse(version::MIN_CLUSTER).expect("a constant");
+    let own = Version::parse(version::CLUSTER).expect("the cluster version constant is valid");
+    let lowest = Version::parse(version::MIN_CLUSTER).expect("the minimum version constant is valid");
     let above = Version { minor: own.minor + 1, ..own };
     let (low, high) = if downgrading { (above, above) } else { (lowest, own) };
     let known: Vec<_> = told.iter().filter_map(|(id, text)| Some((*id, Version::parse(text)?))).collect();

@@ -1,4 +1,4 @@
-//! A cluster that answered: whether this member may found one beside it, or belongs to it, and the commands that help.
+//! Validates the bootstrap flags against the cluster that a peer reports, and suggests commands that fix a mismatch.
 
 use super::super::peers::texts;
 use crate::config::{self, Config, Named, Url};
@@ -7,11 +7,11 @@ use rpc::peer::MemberInfo;
 use server::member::Beginning;
 use std::time::Instant;
 
-/// A cluster that answered, or claims to be one.
+/// The cluster ID and membership that a peer reported.
 #[derive(Clone, Debug)]
 pub struct Running {
     pub id: u64,
-    /// By id.
+    /// The members, sorted by ID.
     pub members: Vec<MemberInfo>,
 }
 
@@ -45,12 +45,10 @@ impl Running {
         }
     }
 
-    /// A member that has served is back without its log: etcd's text, and what helps.
+    /// Returns the error for a member that has run before but restarted without its WAL: Go etcd's text, plus recovery steps.
     fn forgot(&self, own: &MemberInfo, config: &Config) -> String {
         format!(
-            "member {:x} has already been bootstrapped: the cluster that runs at {} knows it, but its data directory {} \
-             holds no log. Start it with the data that it had; if they are lost, let it join anew: `etcdctl \
-             --endpoints={} member remove {:x}`, then {}",
+            "member {:x} has already been bootstrapped: it is a member of the cluster at {}, but its data directory {} has no WAL. Start it with its original data. If the data is lost, re-add the member: `etcdctl --endpoints={} member remove {:x}`, then {}",
             own.id,
             self.endpoints(),
             config.data_path().display(),
@@ -65,13 +63,13 @@ impl Running {
         Running { id: self.id, members }
     }
 
-    /// Where clients reach the cluster, as `etcdctl` wants it.
+    /// Returns the cluster's client URLs in the format of `etcdctl --endpoints`.
     fn endpoints(&self) -> String {
         let urls: Vec<&str> = self.members.iter().flat_map(|m| &m.client_urls).map(String::as_str).collect();
         urls.join(",")
     }
 
-    /// The commands by which the local member becomes one of these.
+    /// Returns instructions for adding the local member to this cluster.
     fn way_in(&self, config: &Config) -> String {
         let own = texts(&config.initial_advertise_peer_urls);
         let member = self.members.iter().find(|m| m.peer_urls == own);
@@ -97,11 +95,11 @@ impl Running {
     /// quorum. It has forgotten its votes and acknowledgements, so this logs a warning.
     ///
     /// # Errors
-    /// etcd's text, and what helps.
+    /// The configured members do not match the cluster. The message is Go etcd's, plus instructions for joining.
     pub fn assign_ids(&self, config: &Config, named: &Named) -> Result<u64, String> {
         let refused = |why: String| {
             format!(
-                "error validating peerURLs {self}: {why}. For this member to be one of these: {}",
+                "error validating peerURLs {self}: {why}. To add this member to that cluster, {}",
                 self.way_in(config)
             )
         };
@@ -128,7 +126,7 @@ impl Running {
         Ok(own.id)
     }
 
-    /// The name that the flags have for a member.
+    /// Returns the configured name whose peer URLs match those of `member`.
     fn name_of<'n>(
         &self,
         member: &MemberInfo,
@@ -139,7 +137,7 @@ impl Running {
         let urls: Result<Vec<Url>, String> = member.peer_urls.iter().map(|url| Url::parse(url)).collect();
         let mut urls = urls?;
         urls.sort();
-        // In etcd's order, so that its last word is ours.
+        // Compare in Go etcd's order, so that the same "last resolver error" is reported.
         let mut locals: Vec<_> = named.iter().collect();
         locals.sort_by_key(|(_, urls)| member_id(&texts(urls), &config.initial_cluster_token, None));
         let mut last = String::new();
@@ -156,10 +154,10 @@ impl Running {
         ))
     }
 
-    /// Whether `--max-learners` allows the learners that there are.
+    /// Checks the cluster's learner count against `--max-learners`.
     ///
     /// # Errors
-    /// It doesn't.
+    /// The cluster has too many learners.
     pub fn check_learners(&self, config: &Config) -> Result<(), String> {
         let learners = self.members.iter().filter(|m| m.is_learner).count();
         match usize::try_from(config.max_learners) {
@@ -169,13 +167,13 @@ impl Running {
     }
 }
 
-/// `name=url` of a member; one that has never started has no name yet, and any will do.
+/// Returns a member's `name=url` pairs. A member that has never started has no name, so its ID is used.
 fn named_urls(member: &MemberInfo) -> Vec<String> {
     let name = if member.name.is_empty() { format!("{:x}", member.id) } else { member.name.clone() };
     member.peer_urls.iter().map(|url| format!("{name}={url}")).collect()
 }
 
-/// As Go prints a `RaftCluster`.
+/// Formats the cluster as Go etcd prints a `RaftCluster`.
 impl std::fmt::Display for Running {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let member = |m: &MemberInfo| {
@@ -217,14 +215,14 @@ mod tests {
         let command = "`etcdctl --endpoints=http://127.0.0.1:2 member add new --peer-urls=http://127.0.0.1:9`, then start \
                        it with --initial-cluster-state=existing --initial-cluster=a=http://127.0.0.1:1,new=http://127.0.0.1:9";
         assert!(warning.ends_with(command), "{warning}");
-        // Added already.
+        // The member has already been added, so the hint omits `member add`.
         let mut added = running.clone();
         added.members.push(member(0xb, "", "http://127.0.0.1:9", ""));
         let warning = added.check_bootstrap(&joiner(), &url, &beginning(8, 0xc)).unwrap().unwrap();
         assert!(warning.contains(", and start it with"), "{warning}");
-        // A founder of the same cluster that was slow to start.
+        // An initial member of the same cluster that starts late is accepted.
         assert_eq!(added.check_bootstrap(&joiner(), &url, &beginning(7, 0xb)), Ok(None));
-        // One that has run.
+        // A member that has run before is rejected.
         let refusal = running.check_bootstrap(&joiner(), &url, &beginning(7, 0xa)).unwrap_err();
         assert!(refusal.starts_with("member a has already been bootstrapped"), "{refusal}");
     }

@@ -1,17 +1,17 @@
-//! `--discovery-srv`: the DNS names the founders (etcd `client/pkg/srv`, `Config.GetDNSClusterNames`).
+//! Implements `--discovery-srv`, which finds the initial members in DNS SRV records (etcd `client/pkg/srv`, `Config.GetDNSClusterNames`).
 //!
 //! ```text
 //! _etcd-server-ssl[-NAME]._tcp.DOMAIN  SRV … port host   ─►  https members
 //! _etcd-server[-NAME]._tcp.DOMAIN      SRV … port host   ─►  http members
 //! ```
-//! Records have no names of members: the one whose address is advertised by this member is itself, the others are numbered.
+//! SRV records carry no member names. The record that matches this member's advertised address gets its name, and the others are numbered.
 
 use super::dns::{self, Record};
 use crate::config::{Config, Url};
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use tracing::{info, warn};
 
-/// How a name is looked up: SRV records of a service, and the address of `host:port`.
+/// A DNS resolver for SRV records and `host:port` addresses.
 pub trait Lookup {
     fn records(&self, name: &str) -> Result<Vec<Record>, String>;
     fn address(&self, host: &str, port: u16) -> Result<SocketAddr, String>;
@@ -27,17 +27,17 @@ impl Lookup for System {
 
     fn address(&self, host: &str, port: u16) -> Result<SocketAddr, String> {
         let found = (go::resolvable(host), port).to_socket_addrs().map_err(|e| format!("lookup {host}: {e}"))?;
-        // As Go's `ResolveTCPAddr`: IPv4 first.
+        // Prefer IPv4, as Go's `ResolveTCPAddr` does.
         let mut found: Vec<SocketAddr> = found.collect();
         found.sort_by_key(SocketAddr::is_ipv6);
         found.first().copied().ok_or_else(|| format!("lookup {host}: no such host"))
     }
 }
 
-/// The founders as `--initial-cluster` would have them.
+/// Returns the initial members from DNS, in the `--initial-cluster` format.
 ///
 /// # Errors
-/// etcd's texts: no records, or this member is not among them.
+/// No usable SRV record was found. The message matches Go etcd's.
 pub fn initial_cluster(config: &Config, lookup: &dyn Lookup) -> Result<String, String> {
     let suffix = match config.discovery_srv_name.as_str() {
         "" => String::new(),
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
     use crate::config::named;
 
-    /// `a.` and `b.` are 10.0.0.1 and 10.0.0.2; `lost.` is nowhere.
+    /// A fake DNS zone in which `a.` is 10.0.0.1, `b.` is 10.0.0.2, and other hosts do not resolve.
     struct Zone(&'static [(&'static str, &'static [(&'static str, u16)])]);
 
     impl Lookup for Zone {

@@ -1,4 +1,4 @@
-//! Groups of watchers of the same keys, and the watches of the cluster that feed them.
+//! Groups of watchers on the same key range, and the upstream watches that feed them.
 
 use super::stream::{Offered, Outbox};
 use api::pb::etcdserverpb as pb;
@@ -12,10 +12,10 @@ use std::sync::Arc;
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
 
-/// Clients that ask for it get larger responses in pieces: etcd's `--max-request-bytes` and what gRPC may add.
+/// Size in bytes at which responses are fragmented for clients that opt in: etcd's default `--max-request-bytes` plus gRPC overhead.
 const FRAGMENT_BYTES: usize = 2 << 20;
 
-/// What watchers have to have in common to share a watch.
+/// The parameters that must match for watchers to share an upstream watch.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Range {
     pub key: Bytes,
@@ -26,13 +26,13 @@ pub struct Range {
     pub token: Option<String>,
 }
 
-/// A watcher of a client.
+/// A watch created by a proxy client.
 #[derive(Clone, Debug)]
 pub struct Watcher {
     pub outbox: Arc<Outbox>,
-    /// Its id on the client's stream.
+    /// Watch ID on the client's stream.
     pub id: i64,
-    /// The first revision that it has not had; 0: it begins when it is created.
+    /// Next revision to deliver. 0 means to start after the revision at which the watch is created.
     pub next: i64,
     pub created: bool,
     pub wants_progress: bool,
@@ -42,7 +42,7 @@ pub struct Watcher {
     pub _charge: Arc<rpc::Charge>,
 }
 
-/// All watches of a proxy.
+/// All watches served by the proxy.
 #[derive(Debug)]
 pub struct Watches {
     client: Client,
@@ -50,7 +50,7 @@ pub struct Watches {
     hubs: Mutex<HashMap<Range, Arc<Hub>>>,
 }
 
-/// The groups of one range.
+/// The watcher groups of one key range.
 #[derive(Debug)]
 struct Hub {
     range: Range,
@@ -61,17 +61,17 @@ struct Hub {
 struct State {
     groups: BTreeMap<u64, Group>,
     begun: u64,
-    /// No longer among the hubs.
+    /// Whether this hub has been removed from the proxy's hub map.
     gone: bool,
 }
 
 #[derive(Debug)]
 struct Group {
     members: Vec<Watcher>,
-    /// The first revision that is still to be delivered; 0: not known before the watch is created.
+    /// Next revision to deliver, or 0 if it is unknown until the upstream watch is created.
     next: i64,
     created: bool,
-    /// Nothing of the past is to come.
+    /// Whether the group has finished replaying history.
     is_current: bool,
     ask_progress: Arc<Notify>,
     pump: AbortHandle,
@@ -84,12 +84,12 @@ impl Drop for Group {
 }
 
 impl Watches {
-    /// Watches of the cluster that `client` asks.
+    /// Creates a watch proxy that opens upstream watches through `client`.
     pub fn new(client: Client, namespace: Option<Namespace>) -> Arc<Watches> {
         Arc::new(Watches { client, namespace, hubs: Mutex::default() })
     }
 
-    /// Gives a watcher a group of its own.
+    /// Starts a watcher in a new group.
     pub fn begin(self: &Arc<Self>, range: &Range, watcher: Watcher) {
         let mut hubs = self.hubs.lock();
         let hub = hubs
@@ -98,12 +98,12 @@ impl Watches {
         let hub = hub.clone();
         let mut state = hub.state.lock();
         drop(hubs);
-        debug_assert!(!state.gone, "hubs that are gone are not found");
+        debug_assert!(!state.gone, "a removed hub must not be in the map");
         self.begin_group(&hub, &mut state, watcher);
     }
 
     fn begin_group(self: &Arc<Self>, hub: &Arc<Hub>, state: &mut State, watcher: Watcher) {
-        // Who was canceled meanwhile does not begin again.
+        // Do not restart a watcher that was canceled in the meantime.
         if !watcher.outbox.has(watcher.id) {
             return;
         }
@@ -134,7 +134,7 @@ impl Watches {
         client.watch(request)
     }
 
-    /// Ends a watcher.
+    /// Removes a watcher, and its group if that becomes empty.
     pub fn end(&self, range: &Range, outbox: &Arc<Outbox>, id: i64) {
         let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
         let mut state = hub.state.lock();
@@ -146,7 +146,7 @@ impl Watches {
         self.tidy(&hub);
     }
 
-    /// Asks the cluster how far a watcher's group is; the answer reaches the watcher's outbox.
+    /// Sends a progress request on the watcher's upstream watch. The result is reported to its outbox.
     pub fn ask_progress(&self, range: &Range, outbox: &Arc<Outbox>, id: i64) {
         let Some(hub) = self.hubs.lock().get(range).cloned() else { return };
         let state = hub.state.lock();
@@ -156,7 +156,7 @@ impl Watches {
         }
     }
 
-    /// How many watchers share a watch with another one.
+    /// Returns the number of upstream watches saved by coalescing.
     pub fn coalesced(&self) -> usize {
         let hubs: Vec<Arc<Hub>> = self.hubs.lock().values().cloned().collect();
         let shared = |hub: &Arc<Hub>| -> usize {
@@ -174,7 +174,7 @@ impl Watches {
         }
     }
 
-    /// What the cluster said to a group. Whether it goes on.
+    /// Delivers an upstream response to a group. Returns whether the group still exists.
     fn deliver(self: &Arc<Self>, hub: &Arc<Hub>, number: u64, mut response: pb::WatchResponse) -> bool {
         if let Some(namespace) = &self.namespace {
             namespace.watched(&mut response);
@@ -186,7 +186,7 @@ impl Watches {
             state.groups.remove(&number);
             match <[Watcher; 1]>::try_from(members) {
                 Ok([only]) => only.cancel(&response),
-                // The cluster has refused one of them: it says so to each on its own.
+                // The cancellation may not apply to every watcher, so restart each with its own upstream watch.
                 Err(members) => members.into_iter().for_each(|member| self.begin_group(hub, &mut state, member)),
             }
             return false;
@@ -202,7 +202,7 @@ impl Watches {
         state.join(number)
     }
 
-    /// A group's watch was refused as a whole. Those who share it are told each by a watch of their own.
+    /// Handles the failure of a group's upstream watch. A sole watcher receives the error. Several watchers each retry in their own group.
     fn fail(self: &Arc<Self>, hub: &Arc<Hub>, number: u64, error: Error) {
         let mut state = hub.state.lock();
         let Some(mut group) = state.groups.remove(&number) else { return };
@@ -215,8 +215,7 @@ impl Watches {
 }
 
 impl State {
-    /// Moves the members of a group that has come to the present into one that was there before. Whether the group is
-    /// still there.
+    /// Merges a group into the largest synced group that it has caught up with. Returns whether the group still exists.
     fn join(&mut self, number: u64) -> bool {
         let Some(group) = self.groups.get(&number).filter(|group| group.created) else { return true };
         let next = group.next;
@@ -238,7 +237,7 @@ impl State {
 }
 
 impl Group {
-    /// Hands the response to all members. Answers those whose outbox had no room: they are no longer among them.
+    /// Delivers the response to all watchers. Removes and returns those with a full outbox.
     fn deliver(&mut self, response: &pb::WatchResponse) -> Vec<Watcher> {
         let revision = response.header.as_ref().map_or(0, |header| header.revision);
         let is_progress = !response.created && response.events.is_empty();
@@ -250,7 +249,7 @@ impl Group {
             self.next = self.next.max(revision + 1);
         } else if let Some(last) = last_revision(&response.events) {
             self.next = self.next.max(last + 1);
-            // Replayed history has the newest revision in its header.
+            // The header holds the store's current revision, so the replay is complete when the events reach it.
             self.is_current |= last == revision;
             crate::proxy::metrics::events_coalesced(self.members.len().saturating_sub(1));
         }
@@ -262,7 +261,7 @@ impl Group {
             }
             matches!(taken, Offered::Taken)
         });
-        // Without a word of the cluster nobody would know that there is no more history to come.
+        // Request progress, because otherwise an idle watch never learns that it has no history left to replay.
         let asked = self.members.iter().any(|member| member.outbox.awaits_progress_of(member.id));
         if response.created && (!self.is_current || asked) {
             self.ask_progress.notify_one();
@@ -299,7 +298,7 @@ impl Watcher {
         Offered::Taken
     }
 
-    /// A watch that is opened anew is created once more; clients hear of it once.
+    /// Handles a `created` response. A reopened upstream watch sends another one, but the client receives only the first.
     fn begin(&mut self, response: &pb::WatchResponse, revision: i64) -> Offered {
         if self.created {
             return Offered::Taken;
@@ -315,10 +314,10 @@ impl Watcher {
     }
 
     fn take_progress(&mut self, response: &pb::WatchResponse, revision: i64) -> Offered {
-        // A watch of the future is told of progress when the future has come, as by a member.
+        // As on a member, a watch on a future revision reports progress only once that revision is reached.
         let is_early = self.next > revision + 1;
         self.next = self.next.max(revision + 1);
-        // What was asked for is told of all watchers at once.
+        // Forward only periodic notifications here. Requested progress is reported once for the whole stream.
         if self.wants_progress && response.watch_id >= 0 {
             let told = pb::WatchResponse { header: response.header, watch_id: self.id, ..Default::default() };
             match self.outbox.offer(told) {
@@ -332,7 +331,7 @@ impl Watcher {
         Offered::Taken
     }
 
-    /// The cluster ends the watch.
+    /// Forwards an upstream cancellation to the client.
     fn cancel(self, response: &pb::WatchResponse) {
         let stale = [api::Error::InvalidAuthToken, api::Error::AuthOldRevision, api::Error::UserEmpty];
         if let Some(why) = stale.iter().find(|why| self.created && response.cancel_reason.ends_with(why.message())) {
@@ -342,7 +341,7 @@ impl Watcher {
         }
         let told = pb::WatchResponse {
             header: response.header,
-            // As in etcd: one that never was has no id.
+            // As in Go etcd, a watch that was never created has no valid ID.
             watch_id: if self.created { self.id } else { response.watch_id.min(self.id) },
             created: response.created && !self.created,
             canceled: true,
@@ -354,7 +353,7 @@ impl Watcher {
     }
 }
 
-/// The response in pieces of at most [`FRAGMENT_BYTES`], an event at least (etcd `sendFragments`).
+/// Splits a response into fragments of at most [`FRAGMENT_BYTES`], each with at least one event (etcd `sendFragments`).
 fn fragments(mut response: pb::WatchResponse) -> Vec<pb::WatchResponse> {
     if response.encoded_len() < FRAGMENT_BYTES || response.events.len() < 2 {
         return vec![response];
@@ -365,7 +364,7 @@ fn fragments(mut response: pb::WatchResponse) -> Vec<pb::WatchResponse> {
         let mut piece = pb::WatchResponse { fragment: true, ..response.clone() };
         let mut size = piece.encoded_len();
         while let Some(event) = events.next_if(|event| {
-            // With a tag and a length.
+            // Include the protobuf tag and length prefix.
             let length = event.encoded_len();
             size += 1 + prost::length_delimiter_len(length) + length;
             piece.events.is_empty() || size < FRAGMENT_BYTES
@@ -387,7 +386,7 @@ fn is_filtered(filter: i32, event: &Event) -> bool {
     }
 }
 
-/// Feeds a group for as long as it has members.
+/// The task that forwards upstream watch responses to a group while it has watchers.
 struct Pump {
     watches: Arc<Watches>,
     hub: Arc<Hub>,
@@ -407,7 +406,7 @@ impl Pump {
             };
             let goes_on = match response {
                 Ok(Some(response)) => self.watches.deliver(&self.hub, self.number, response),
-                // Canceled before; nothing more is to come.
+                // The upstream watch was already canceled.
                 Ok(None) => false,
                 Err(error) => {
                     self.watches.fail(&self.hub, self.number, error);

@@ -1,19 +1,13 @@
-//! Watches through the proxy: clients that watch the same keys with the same credentials share one watch of the cluster.
+//! The proxy's Watch service. Clients that watch the same keys with the same credentials share one upstream watch.
 //!
 //! ```text
-//! client streams ──► stream.rs: ids, an outbox each ──┐
-//!                                                     ├──► hub.rs: one hub a range ──► groups: one watch of the cluster each
-//! client streams ──► …                               ─┘         members of a group get its events from their own revision on
+//! client streams ──► stream.rs (watch IDs, outbox) ──► hub.rs (one hub per range) ──► groups (one upstream watch each)
 //! ```
 //!
-//! A watcher begins in a group of its own, with its own token: the cluster decides whether it may watch, at which revision
-//! "now" is, and whether its history is still there. As soon as it is as far as a group that follows the present, it joins
-//! it. Invariants:
-//! * all members of a group need nothing older than the group has still to deliver; each passes over what it had before:
-//!   nothing is lost, doubled or reordered (etcd#9988, #21813);
-//! * a group whose watch ends gives its members groups of their own again, from where they are;
-//! * nobody waits for a client that does not read: what finds its outbox full leaves the group, and comes back by a
-//!   group of its own when there is room (etcd's proxy ends the client's stream after 50 ms).
+//! A watcher starts in its own group, so the cluster checks its permissions, determines its start revision and detects compaction. Once it has caught up with a synced group, it is merged into that group. Invariants:
+//! * No watcher needs a revision older than its group's next one, and each skips revisions it has already received. Events are therefore never lost, duplicated or reordered (etcd#9988, #21813).
+//! * If a shared upstream watch ends, each of its watchers resumes in its own group.
+//! * A slow client blocks no other client. A watcher with a full outbox leaves its group and resumes in a new one when the outbox drains. Go etcd's proxy instead closes the client's stream after 50 ms.
 
 mod hub;
 mod stream;

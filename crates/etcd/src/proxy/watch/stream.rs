@@ -1,4 +1,4 @@
-//! One watch stream of a client: its watchers' ids, and an outbox that they share.
+//! One client's watch stream on the gRPC proxy: its watch IDs and the outbox that its watchers share.
 
 use super::hub::{Range, Watcher, Watches};
 use api::pb::etcdserverpb as pb;
@@ -14,21 +14,22 @@ use tokio::sync::{Notify, mpsc};
 use tokio_stream::{Stream, StreamExt as _};
 use tonic::Status;
 
-/// Responses that wait for a client (etcd has as many), and their bytes. One that finds no room leaves its group.
+/// Maximum number of responses queued for a client, as in Go etcd. A watcher that finds the outbox full leaves its group.
 const RESPONSES_MAX: usize = 1024;
+/// Maximum total size in bytes of the responses queued for a client.
 const BYTES_MAX: usize = 16 << 20;
-/// Watchers of a stream that have ended and whose ids are remembered.
+/// Maximum number of server-canceled watch IDs that a stream keeps reserved.
 const ENDED_MAX: usize = 4096;
-/// The id of a watcher that never was, and of what concerns all of a stream (clientv3 `InvalidWatchID`).
+/// The watch ID of responses to a failed create request and of stream-wide responses (clientv3 `InvalidWatchID`).
 const NO_WATCHER: i64 = -1;
 
-/// Responses on their way to one client, and what is known of its watchers.
+/// The queue of responses for one client, and the state of its watchers.
 #[derive(Debug)]
 pub struct Outbox {
     watches: Arc<Watches>,
     out: mpsc::Sender<Result<pb::WatchResponse, Status>>,
     bytes: AtomicUsize,
-    /// Told of whenever the client has taken something.
+    /// Notified whenever a response is dequeued.
     taken: Notify,
     inner: Mutex<Inner>,
 }
@@ -37,56 +38,56 @@ pub struct Outbox {
 struct Inner {
     watchers: HashMap<i64, Range>,
     next_id: i64,
-    /// Watchers that the cluster has ended and the client has not canceled: their ids are theirs until then.
+    /// Watchers that the cluster canceled. Their IDs stay reserved until the client cancels them too.
     ended: HashSet<i64>,
-    /// Found no room; they begin again when there is some.
+    /// Watchers that found the outbox full. They restart once it has drained.
     aside: Vec<(Range, Watcher)>,
-    /// Somebody waits for room.
+    /// Whether a task is already waiting for the outbox to drain.
     is_waiting: bool,
-    /// Ends for which there was no room.
+    /// Cancel responses that did not fit in the outbox.
     ends: Vec<pb::WatchResponse>,
-    /// How the stream ends, where there was no room to say so.
+    /// The error that closes the stream, if it did not fit in the outbox.
     failure: Option<Status>,
     progress: Option<Progress>,
-    /// The newest header that was sent.
+    /// The response header with the highest revision sent so far.
     header: Option<pb::ResponseHeader>,
 }
 
-/// A progress request that is not answered yet.
+/// A pending watch progress request.
 #[derive(Debug)]
 struct Progress {
     waiting: HashSet<i64>,
-    /// All watchers have had what happened up to here.
+    /// Lowest revision reported so far. Every watcher that has reported has received all events up to it.
     floor: i64,
 }
 
-/// What became of a response.
+/// The result of queuing a response in the outbox.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Offered {
     Taken,
     Full,
-    /// Nobody reads any more, or the watcher has been canceled.
+    /// The client has disconnected, or the watcher was canceled.
     Gone,
 }
 
 impl Outbox {
-    /// Whether there is such a watcher.
+    /// Returns whether the stream has an active watcher with this ID.
     pub fn has(&self, id: i64) -> bool {
         self.inner.lock().watchers.contains_key(&id)
     }
 
-    /// Takes a watcher's response if there is room for it.
+    /// Queues a watcher's response if the outbox has capacity.
     pub fn offer(&self, response: pb::WatchResponse) -> Offered {
         self.offer_all(response.watch_id, vec![response])
     }
 
-    /// Takes all pieces of a watcher's response, or none.
+    /// Queues all fragments of a watcher's response, or none of them.
     pub fn offer_all(&self, id: i64, pieces: Vec<pb::WatchResponse>) -> Offered {
         let mut inner = self.inner.lock();
         if !inner.watchers.contains_key(&id) {
             return Offered::Gone;
         }
-        // Who has nothing to read is given whatever it is, however large.
+        // An empty outbox accepts a response of any size.
         if self.out.capacity() < pieces.len() && self.out.capacity() < RESPONSES_MAX {
             return Offered::Full;
         }
@@ -99,7 +100,7 @@ impl Outbox {
         Offered::Taken
     }
 
-    /// `is_bounded`: by bytes, too.
+    /// Queues one response. The byte limit applies only if `is_bounded` is set.
     fn push(&self, inner: &mut Inner, response: pb::WatchResponse, is_bounded: bool) -> Offered {
         let size = response.encoded_len();
         let queued = self.bytes.load(Ordering::Relaxed);
@@ -110,7 +111,7 @@ impl Outbox {
         self.bytes.fetch_add(size, Ordering::Relaxed);
         match self.out.try_send(Ok(response)) {
             Ok(()) => {
-                // What compaction ended has no revision in its header.
+                // Keep the highest revision, because a response for a compacted watch has none in its header.
                 let newest = |known: &pb::ResponseHeader| header.as_ref().is_none_or(|h| h.revision < known.revision);
                 if !inner.header.as_ref().is_some_and(newest) {
                     inner.header = header;
@@ -127,7 +128,7 @@ impl Outbox {
         }
     }
 
-    /// Keeps a watcher that found no room.
+    /// Parks a watcher that found the outbox full, to restart it once the outbox drains.
     pub fn set_aside(self: &Arc<Self>, range: Range, watcher: Watcher) {
         let mut inner = self.inner.lock();
         if inner.watchers.contains_key(&watcher.id) {
@@ -142,7 +143,7 @@ impl Outbox {
         }
     }
 
-    /// A watcher's last response.
+    /// Removes a watcher and queues its final response.
     pub fn end_with(self: &Arc<Self>, id: i64, response: pb::WatchResponse) {
         let mut inner = self.inner.lock();
         if inner.watchers.remove(&id).is_none() {
@@ -155,7 +156,7 @@ impl Outbox {
         self.settle(&mut inner, id, None);
     }
 
-    /// What has to be said, now or when there is room.
+    /// Queues a response that must not be dropped, deferring it if the outbox is full.
     fn say(self: &Arc<Self>, inner: &mut Inner, response: pb::WatchResponse) {
         if !inner.ends.is_empty() || self.push(inner, response.clone(), true) == Offered::Full {
             inner.ends.push(response);
@@ -163,7 +164,7 @@ impl Outbox {
         }
     }
 
-    /// Ends the stream.
+    /// Closes the stream with an error.
     pub fn fail(self: &Arc<Self>, status: Status) {
         if let Err(mpsc::error::TrySendError::Full(Err(status))) = self.out.try_send(Err(status)) {
             let mut inner = self.inner.lock();
@@ -172,12 +173,12 @@ impl Outbox {
         }
     }
 
-    /// Whether the client wants to know how far this watcher is.
+    /// Returns whether a pending progress request is waiting for this watcher.
     pub fn awaits_progress_of(&self, id: i64) -> bool {
         self.inner.lock().progress.as_ref().is_some_and(|progress| progress.waiting.contains(&id))
     }
 
-    /// A watcher has had everything up to the header's revision.
+    /// Records that a watcher has received all events up to the header's revision.
     pub fn note_progress(&self, id: i64, header: Option<&pb::ResponseHeader>) {
         self.settle(&mut self.inner.lock(), id, header);
     }
@@ -198,18 +199,18 @@ impl Outbox {
         let header = header.copied().or(inner.header);
         if let Some(header) = header.filter(|_| floor < i64::MAX) {
             let header = pb::ResponseHeader { revision: floor, ..header };
-            // Where there is no room the client will ask once more.
+            // The notification is dropped if the outbox is full. The client can request progress again.
             let told = pb::WatchResponse { header: Some(header), watch_id: NO_WATCHER, ..Default::default() };
             self.push(inner, told, true);
         }
     }
 
-    /// Half of everything is free.
+    /// Returns whether the outbox is at most half full, by both count and bytes.
     fn has_room(&self) -> bool {
         self.out.capacity() >= RESPONSES_MAX / 2 && self.bytes.load(Ordering::Relaxed) <= BYTES_MAX / 2
     }
 
-    /// Once there is room, or nobody left to read: what waited for it comes.
+    /// Waits until the outbox drains or closes, then sends deferred responses and restarts the parked watchers.
     async fn resume(self: Arc<Self>) {
         loop {
             let mut taken = std::pin::pin!(self.taken.notified());
@@ -232,14 +233,14 @@ impl Outbox {
     }
 }
 
-/// Who asks, and how.
+/// The auth token and leader requirement of a client's watch stream.
 #[derive(Clone, Debug)]
 pub struct Terms {
     pub token: Option<String>,
     pub leader_required: bool,
 }
 
-/// Serves a stream: takes requests in a task of its own, answers the responses.
+/// Spawns a task that handles a watch stream's requests, and returns the response stream.
 pub fn serve(
     watches: &Arc<Watches>,
     terms: Terms,
@@ -260,7 +261,7 @@ pub fn serve(
     Responses { responses, outbox, taking }
 }
 
-/// The requests of a stream.
+/// Handles the requests of one watch stream.
 struct Asked {
     outbox: Arc<Outbox>,
     terms: Terms,
@@ -273,7 +274,7 @@ impl Asked {
             let request = match requests.next().await {
                 Some(Ok(request)) => request,
                 Some(Err(status)) => return self.outbox.fail(status),
-                // The client has nothing more to ask: what it watches goes on, as at a member.
+                // The client half-closed the stream. Its watchers keep running, as they do on a member.
                 None => return,
             };
             match request.request_union {
@@ -287,16 +288,16 @@ impl Asked {
                 }
                 Some(RequestUnion::CancelRequest(request)) => self.cancel(request.watch_id).await,
                 Some(RequestUnion::ProgressRequest(_)) => self.progress(),
-                // As at a member.
+                // Ignore empty requests, as a member does.
                 None => {}
             }
         }
     }
 
-    /// Waits for room: a client that does not read is not read from either.
+    /// Queues a response, waiting for capacity. This applies backpressure to a client that does not read.
     async fn reply(&self, response: pb::WatchResponse) {
         self.outbox.bytes.fetch_add(response.encoded_len(), Ordering::Relaxed);
-        // The client is gone, or will see.
+        // Sending fails only if the client has disconnected.
         drop(self.outbox.out.send(Ok(response)).await);
     }
 
@@ -348,7 +349,7 @@ impl Asked {
         self.reply(pb::WatchResponse { header, watch_id: id, canceled: true, ..Default::default() }).await;
     }
 
-    /// All watchers of the stream are asked about, and answered for by the slowest.
+    /// Requests progress for every watcher of the stream. The response carries the revision of the slowest one.
     fn progress(&self) {
         let watchers = {
             let mut inner = self.outbox.inner.lock();
@@ -372,7 +373,7 @@ impl Inner {
         self.watchers.contains_key(&id) || self.ended.contains(&id)
     }
 
-    /// The id asked for, else the next that is free; `None`: the one asked for is taken.
+    /// Registers a watcher under the requested ID, or the next free ID if that is 0. Returns `None` if the ID is in use.
     fn register(&mut self, wanted: i64, range: &Range) -> Option<i64> {
         let id = match wanted {
             0 => {
@@ -390,7 +391,7 @@ impl Inner {
     }
 }
 
-/// The responses of a stream. Its watchers end with it.
+/// The response side of a watch stream. Dropping it cancels all of the stream's watchers.
 #[derive(Debug)]
 pub struct Responses {
     responses: mpsc::Receiver<Result<pb::WatchResponse, Status>>,

@@ -11,7 +11,7 @@ fn app(term: u64, log_term: u64, index: u64, entries: Vec<Entry>, commit: u64) -
     Message { kind, to: 1, from: 2, term, log_term, index, entries, commit, ..Message::default() }
 }
 
-/// All frames of `bytes`, given in chunks of `size`.
+/// Decodes all frames of a msgapp stream, feeding `bytes` in chunks of `size`.
 fn app_frames(bytes: &[u8], size: usize) -> Result<Vec<Frame>, Broken> {
     let mut decoder = AppDecoder::new(1, 2);
     let mut frames = Vec::new();
@@ -48,7 +48,7 @@ fn heartbeats_of_the_link_have_the_bytes_go_3_7_writes() {
     assert_eq!(app_frames(&buffer, 1), Ok(vec![Frame::LinkHeartbeat]));
 }
 
-/// 3.5 and 3.6 write every scalar, and an empty snapshot with empty metadata.
+/// Go etcd 3.5 and 3.6 encode every scalar field, and an empty snapshot with empty metadata.
 #[test]
 fn heartbeats_of_older_members_are_recognised_by_their_fields() {
     let gogo = [
@@ -60,7 +60,6 @@ fn heartbeats_of_older_members_are_recognised_by_their_fields() {
     assert_eq!(message_frames(&bytes, 7), Ok(vec![Frame::LinkHeartbeat]));
 }
 
-/// reference/peer-protocol.md section 10.
 #[test]
 fn answers_have_the_bytes_go_3_7_writes() {
     use MessageType as T;
@@ -88,10 +87,10 @@ fn a_msgapp_stream_begins_with_a_whole_message_and_goes_on_with_entries() {
         encoder.put(&mut buffer, m);
         buffer.to_vec()
     };
-    // 0x02: rebased at (3, 11).
+    // The first message is a 0x02 frame, which sets the base to term 3 and index 11.
     let first = frame(&app(3, 3, 10, vec![entry(3, 11, b"a")], 9));
     assert_eq!(first[0], 2);
-    // 0x01 with one entry: 3.7's bytes of an entry, then the commit index.
+    // A continuation is a 0x01 frame: one entry as Go etcd 3.7 encodes it, then the commit index.
     let second = frame(&app(3, 3, 11, vec![entry(3, 12, b"x")], 11));
     assert_eq!(
         second,
@@ -101,9 +100,9 @@ fn a_msgapp_stream_begins_with_a_whole_message_and_goes_on_with_entries() {
         ]
         .concat()
     );
-    // The commit index alone.
+    // A MsgApp without entries carries only the commit index.
     assert_eq!(frame(&app(3, 3, 12, vec![], 12)), [&[1, 0, 0, 0, 0, 0, 0, 0, 0][..], &12u64.to_be_bytes()].concat());
-    // A probe further back, another log term, a new term: whole messages.
+    // An earlier index, a different log term or a new term each require a full message.
     assert_eq!(frame(&app(3, 2, 5, vec![], 12))[0], 2);
     assert_eq!(frame(&app(3, 2, 5, vec![], 12))[0], 2);
     assert_eq!(frame(&app(4, 3, 5, vec![], 12))[0], 2);
@@ -118,7 +117,7 @@ fn nothing_of_term_zero_and_no_gap_goes_as_entries() {
     buffer.clear();
     encoder.put(&mut buffer, &app(3, 3, 10, vec![entry(3, 13, b"")], 0));
     assert_eq!(buffer[0], 2);
-    // An empty log: etcd's first frame after start.
+    // Go etcd's first frame after startup appends to an empty log.
     buffer.clear();
     AppEncoder::default().put(&mut buffer, &app(1, 0, 0, vec![entry(1, 1, b"")], 0));
     assert_eq!(buffer[0], 2);
@@ -244,7 +243,7 @@ fn any_entry() -> impl Strategy<Value = Entry> {
     })
 }
 
-/// Appends with terms and indexes close enough to one another that both kinds of frame occur.
+/// Generates MsgApp messages with terms and indexes close enough that both frame types occur.
 fn any_app() -> impl Strategy<Value = Message> {
     let numbers = (1..4u64, 1..4u64, 0..9u64, any::<u64>());
     (numbers, proptest::collection::vec(any_entry(), 0..4), any::<bool>()).prop_map(
@@ -262,7 +261,7 @@ fn any_app() -> impl Strategy<Value = Message> {
 fn any_message() -> impl Strategy<Value = Message> {
     (any_app(), 0..19i32, any::<bool>(), proptest::collection::vec(any::<u8>(), 0..20)).prop_map(
         |(m, kind, reject, context)| Message {
-            kind: MessageType::try_from(kind).expect("a number of the table"),
+            kind: MessageType::try_from(kind).expect("0..19 are valid message types"),
             reject,
             context: context.into(),
             ..m
@@ -302,7 +301,7 @@ proptest! {
     fn arbitrary_bytes_are_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300), size in 1..50usize) {
         drop(app_frames(&bytes, size));
         drop(message_frames(&bytes, size));
-        // … also behind a good frame, when entries may come.
+        // Repeat after a valid full message, when entry frames are accepted.
         let mut behind = BytesMut::new();
         AppEncoder::default().put(&mut behind, &app(1, 1, 1, vec![], 1));
         behind.put_slice(&bytes);

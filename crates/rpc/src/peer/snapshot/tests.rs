@@ -1,7 +1,7 @@
 use super::*;
 use parking_lot::{Condvar, Mutex};
 
-/// An image whose reads wait until they are let through.
+/// A database snapshot whose reads block until the test releases them.
 struct Slow {
     bytes: Vec<u8>,
     open: Mutex<bool>,

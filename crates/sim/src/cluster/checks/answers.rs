@@ -1,4 +1,4 @@
-//! What is answered beside writes and reads: of leases, of the member itself, of what it was told to do.
+//! Checks responses to lease, status and maintenance requests.
 
 use super::permissions::Window;
 use super::writes::{is_ambiguous, is_refusal};
@@ -10,19 +10,19 @@ use api::pb::etcdserverpb as pb;
 use server::{Request, Response};
 use std::ops::RangeInclusive;
 
-/// Whether what is no write may be answered so to somebody who was let in; `faulty`: the member's disk may fail.
+/// Returns whether `e` is an acceptable error for an authorized non-write request. `faulty` is true if the member's disk may fail.
 fn may_fail(what: &What, e: &api::Error, faulty: bool) -> bool {
     use api::Error as E;
     match (what, e) {
         _ if is_ambiguous(e) || is_refusal(e) => true,
         (What::Read { .. }, E::NotSupportedForLearner) => true,
-        // Users, roles or the lease's keys are others where the leader's answer is passed on.
+        // Users, roles or the lease's keys may differ on the member that relays the leader's response.
         (What::TimeToLive { .. }, E::AuthOldRevision | E::PermissionDenied) => true,
         (What::Defragment | What::Snapshot { .. }, E::Other(text)) if text.starts_with("the disk has no room") => {
             faulty
         }
-        // The copy could not be made, and the old file stays.
-        (What::Defragment, E::Other(text)) => faulty && text.starts_with("page store: "),
+        // Defragmentation failed to write the new file, and the old file remains in use.
+        (What::Defragment, E::Other(text)) => faulty && text.starts_with("backend: "),
         (What::MoveLeader, E::BadLeaderTransferee) => true,
         (What::MoveLeader, e) => e.to_string() == "etcdserver: request timed out, leader transfer took too long",
         _ => false,
@@ -43,7 +43,7 @@ impl World {
         let response = match result {
             Ok(response) => response,
             Err(e) if may_fail(what, e, self.may_break(node)) => return Ok(()),
-            Err(_) => return Err("it can't fail like this".into()),
+            Err(_) => return Err("unexpected error for this request".into()),
         };
         let states = asked.from..=self.history.last_index();
         Window { history: &self.history, states }.shown(&asked.who, response)?;
@@ -63,16 +63,16 @@ impl World {
                 Ok(())
             }
             (What::Defragment, Response::Defragment(_)) | (What::Downgrade, Response::Downgrade(_)) => Ok(()),
-            _ => Err("that is no answer to this".into()),
+            _ => Err("the response type does not match the request".into()),
         }
     }
 
-    /// Whether what the member's disk holds may be unreadable, or what it is told to write refused.
+    /// Returns whether reads or writes on the member's disk may fail because of an injected fault.
     fn may_break(&self, id: u64) -> bool {
         self.nodes.get(&id).is_some_and(|node| node.armed || node.rotten)
     }
 
-    /// One of the states was so.
+    /// Checks that `predicate` holds for the model at one or more of the log indexes in `states`.
     pub(in crate::cluster) fn must_have_been(
         &self,
         mut states: RangeInclusive<u64>,
@@ -80,7 +80,7 @@ impl World {
     ) -> Result<(), String> {
         match states.any(|index| self.history.model(index).is_some_and(|model| so(model))) {
             true => Ok(()),
-            false => Err("the model was never like this meanwhile".into()),
+            false => Err("the response matches no model state from while the request was in flight".into()),
         }
     }
 
@@ -121,16 +121,16 @@ impl World {
         })
     }
 
-    /// A client was told that its lease is gone.
+    /// Checks that a lease reported as expired or missing may really have expired or been revoked.
     fn check_gone(&self, id: i64, grant: Option<(i64, u64)>) -> Result<(), String> {
         let lives = grant.is_some() && self.history.newest().lease(id) == grant;
         match lives && !self.clocks.may_be_gone(id, self.queue.now_us()) {
-            true => Err("but the lease lives".into()),
+            true => Err("a live lease was reported as expired".into()),
             false => Ok(()),
         }
     }
 
-    /// The state that the member says it is in is the one behind the entry that it says it has applied.
+    /// Checks that a status response matches the model at the applied index that the response reports.
     pub(in crate::cluster) fn check_status(
         &self,
         asked: &Asked,
@@ -141,7 +141,7 @@ impl World {
         let complaints = r.errors.len() - usize::from(r.leader == 0);
         let downgrade = r.downgrade_info.clone().filter(|info| info.enabled).map(|info| info.target_version);
         if !(asked.from..=last.min(r.raft_index)).contains(&r.raft_applied_index) {
-            return Err(format!("it had applied {} before, and {last} now", asked.from));
+            return Err(format!("reported applied index is out of range: it was {} at request time and is {last} now", asked.from));
         }
         self.must_have_been(r.raft_applied_index..=r.raft_applied_index, |model| {
             (model.revision, model.alarms.len(), &model.downgrade) == (revision, complaints, &downgrade)

@@ -1,17 +1,17 @@
-//! Whom consensus counts as voters and learners are the members that clients are told of.
+//! Checks that raft's voters and learners match the member list reported to clients.
 
 use api::pb::etcdserverpb as pb;
 use api::raft::ConfState;
 
-/// Both are of one state.
+/// Compares a `ConfState` with the member list at the same applied index.
 ///
 /// # Errors
-/// They differ.
+/// Fails if the voters or learners differ.
 pub fn check(conf: &ConfState, members: &[pb::Member]) -> Result<(), String> {
     let ids = |learners: bool| sorted(members.iter().filter(|m| m.is_learner == learners).map(|m| m.id).collect());
     match sorted(conf.voters.clone()) == ids(false) && sorted(conf.learners.clone()) == ids(true) {
         true => Ok(()),
-        false => Err(format!("members are {members:?}, ConfState says {conf:?}")),
+        false => Err(format!("member list {members:?} does not match ConfState {conf:?}")),
     }
 }
 

@@ -1,6 +1,6 @@
-//! Members that hold the same are not suspected, and one that holds something else is named: by the comparisons that leaders and
-//! starting members make (`server::corruption`), of what members hold when all is quiet. Mostly the other hash is made up; at
-//! the end a value in one member's database is another, and the hash is the member's own.
+//! Checks the corruption detection (`server::corruption`) that leaders and starting members run.
+//!
+//! On an idle cluster, it must report no member when all data is equal, and must identify a member whose data differs. Most checks alter a reported hash. The final check modifies a value in one member's database file and uses the hash that this member computes.
 
 use crate::cluster::faults::DATABASE;
 use crate::cluster::world::World;
@@ -14,15 +14,15 @@ use std::path::Path;
 use std::sync::Arc;
 use store::{Applied, KvHash};
 
-/// Shorter values may stand in other places, too.
+/// Minimum length of a value to corrupt. Shorter values could match unrelated bytes in the database file.
 const VALUE_BYTES_MIN: usize = 12;
 
-/// What one member holds.
+/// The revision and KV hashes of one member.
 #[derive(Clone, Copy, Debug)]
 pub struct Held {
     pub revision: i64,
     pub hash: KvHash,
-    /// Of its newest compaction.
+    /// The hash recorded by the member's latest compaction.
     pub compaction: Option<KvHash>,
 }
 
@@ -30,10 +30,10 @@ fn told(hash: KvHash, revision: i64) -> PeerHash {
     PeerHash { hash: hash.hash, compact_revision: hash.compact_revision, revision }
 }
 
-/// `own` compares what it holds with what the others do; then one of them, the `nth`, is taken to hold something else.
+/// Runs the corruption checks of member `own`, first with the real peer hashes and then with the `nth` peer's hash altered.
 ///
 /// # Errors
-/// Somebody is suspected for nothing, or is not.
+/// Fails if a healthy member is reported as corrupt, or the altered one is not.
 pub fn check(own: u64, held: &BTreeMap<u64, Held>, nth: usize) -> Result<(), String> {
     let Held { revision, hash, compaction } = held[&own];
     let others = || held.iter().filter(|(id, _)| **id != own);
@@ -44,7 +44,7 @@ pub fn check(own: u64, held: &BTreeMap<u64, Held>, nth: usize) -> Result<(), Str
     };
     let found = suspects(&peers);
     if found != (None, Vec::new()) {
-        return Err(format!("{own:x} suspects {found:x?} of {held:?}"));
+        return Err(format!("{own:x} wrongly reports {found:x?} as corrupt; hashes: {held:?}"));
     }
     let nth = nth % peers.len().max(1);
     let Some((wrong, peer)) = peers.iter_mut().nth(nth) else { return Ok(()) };
@@ -52,14 +52,14 @@ pub fn check(own: u64, held: &BTreeMap<u64, Held>, nth: usize) -> Result<(), Str
     peer.hash ^= 1;
     let found = suspects(&peers);
     if peers[&wrong].compact_revision == hash.compact_revision && found != (Some(wrong), vec![wrong]) {
-        return Err(format!("{own:x} suspects {found:x?}, and not {wrong:x} alone: {peers:?}"));
+        return Err(format!("{own:x} reports {found:x?} as corrupt, expected only {wrong:x}: {peers:?}"));
     }
     let Some(compaction) = compaction else { return Ok(()) };
     let of_compaction = |h: &Held| h.compaction.filter(|c| c.revision == compaction.revision);
     let mut peers: BTreeMap<u64, Option<PeerHash>> =
         others().map(|(id, h)| (*id, of_compaction(h).map(|c| told(c, h.revision)))).collect();
     if let Verdict::Corrupt(found) = compare_compaction(own, compaction, &peers) {
-        return Err(format!("{own:x} finds {found:x?} corrupt after a compaction: {held:?}"));
+        return Err(format!("compaction hash check on {own:x} wrongly reports {found:x?} as corrupt: {held:?}"));
     }
     check_incomparable(own, compaction, peers.clone(), wrong)?;
     let all_told = peers.values().all(Option::is_some) && peers.len() > 1;
@@ -67,13 +67,13 @@ pub fn check(own: u64, held: &BTreeMap<u64, Held>, nth: usize) -> Result<(), Str
         peer.hash ^= 1;
         let found = compare_compaction(own, compaction, &peers);
         if all_told && found != Verdict::Corrupt(vec![wrong]) {
-            return Err(format!("{own:x} finds {found:x?} after a compaction, and not {wrong:x} alone: {peers:?}"));
+            return Err(format!("compaction hash check on {own:x} returned {found:x?}, expected {wrong:x}: {peers:?}"));
         }
     }
     Ok(())
 }
 
-/// `other` tells no hash, or one of other revisions: the comparison neither passes nor blames it (T26).
+/// Checks that the compaction hash check is inconclusive if peer `other` returns no hash, or a hash of different revisions (T26 in docs/TESTING.md).
 fn check_incomparable(
     own: u64,
     compaction: KvHash,
@@ -85,17 +85,17 @@ fn check_incomparable(
         peers.insert(other, answer);
         let found = compare_compaction(own, compaction, &peers);
         if found != Verdict::Unknown {
-            return Err(format!("{own:x} finds {found:x?}, though {other:x} can't be compared: {peers:?}"));
+            return Err(format!("hash check on {own:x} returned {found:x?}, but {other:x} is not comparable: {peers:?}"));
         }
     }
     Ok(())
 }
 
 impl World {
-    /// Nothing comes after it: one member's database holds another value than everybody else's, and the member starts on it.
+    /// Corrupts a value in one member's database file, restarts the member, and compares hashes. This must be the last check of a run.
     ///
     /// # Errors
-    /// The others don't find out by its hash, or it does not by theirs.
+    /// Fails if any member, including the corrupted one, misses the mismatch.
     pub(in crate::cluster) fn check_spoiled(&mut self) -> Result<(), String> {
         let (which, first) = (self.rng.draw(), self.rng.draw());
         let sound: Vec<u64> = self.nodes.values().filter(|node| !node.rotten).map(|node| node.id).collect();
@@ -106,7 +106,7 @@ impl World {
         let model = self.history.newest().clone();
         let Some(spoiled) = self.spoil(id, &model, first)? else { return Ok(()) };
         let at = spoiled.revision();
-        // Of the compaction itself a member tells what it found then.
+        // At the compaction revision, HashKV returns the hash stored during compaction, which predates the corruption.
         if at <= model.compacted || spoiled.compact_revision() != model.compacted {
             return Ok(());
         }
@@ -119,10 +119,10 @@ impl World {
         hashes.keys().try_for_each(|own| check_named(*own, id, &hashes))
     }
 
-    /// Changes a value where the member's disk has it, and starts the member; `None`: it is nowhere, or only in free pages.
+    /// Corrupts a value in the member's database file, restarts the member, and returns its state. Returns `None` if no value was found in the file, or only in free pages.
     fn spoil(&mut self, id: u64, model: &Model, first: u64) -> Result<Option<Arc<Applied>>, String> {
         let now_us = self.queue.now_us();
-        let node = self.nodes.get_mut(&id).expect("it is one of them");
+        let node = self.nodes.get_mut(&id).expect("the node exists");
         node.process = None;
         node.disk.crash_now();
         node.disk.reboot(Crash::Keep);
@@ -140,14 +140,14 @@ impl World {
         for at in &places {
             node.disk.corrupt(path, *at as u64, 1);
         }
-        node.boot(now_us, &mut self.rng, &self.plan).map_err(|e| format!("{id:x} does not start: {e}"))?;
-        self.say(|| format!("{id:x}: bytes {places:?} of its database, in a value, are others"));
+        node.boot(now_us, &mut self.rng, &self.plan).map_err(|e| format!("{id:x} failed to start: {e}"))?;
+        self.say(|| format!("{id:x}: corrupted a value at database file offsets {places:?}"));
         let spoiled = self.visible(id)?;
         Ok(verdict::compare(model, &spoiled).is_err().then_some(spoiled))
     }
 }
 
-/// `own` compares its hash with the others': `wrong` alone differs from all.
+/// Checks that member `own` reports the right mismatches when only member `wrong` has different data.
 fn check_named(own: u64, wrong: u64, hashes: &BTreeMap<u64, KvHash>) -> Result<(), String> {
     let hash = hashes[&own];
     let others = hashes.iter().filter(|(id, _)| **id != own);
@@ -157,6 +157,6 @@ fn check_named(own: u64, wrong: u64, hashes: &BTreeMap<u64, KvHash>) -> Result<(
     let found = (by_leader, differing(hash, &peers));
     match found == (named.first().copied(), named) {
         true => Ok(()),
-        false => Err(format!("{wrong:x} holds another value; {own:x} suspects {found:x?}: {hashes:x?}")),
+        false => Err(format!("{wrong:x} is corrupted, but {own:x} reports {found:x?}: {hashes:x?}")),
     }
 }

@@ -1,4 +1,4 @@
-//! Whether a downgrade could begin is judged by no older state than anybody was told of.
+//! Checks that downgrade validation is linearizable: it must not use a state older than one already seen by a client.
 
 use crate::cluster::clients::Asked;
 use crate::cluster::world::World;
@@ -6,7 +6,7 @@ use crate::verdict::Outcome;
 use api::pb::etcdserverpb as pb;
 
 impl World {
-    /// Whether a downgrade was refused, which what anybody knew before must allow for.
+    /// Checks the result of validating a downgrade against the model, and returns whether the downgrade was rejected.
     pub(in crate::cluster) fn check_downgrade(
         &mut self,
         node: u64,
@@ -21,7 +21,7 @@ impl World {
         self.report.judged += 1;
         match verdicts.contains(&seen) {
             true => Ok(seen.is_err()),
-            false => Err(format!("whether a downgrade could begin is one of {verdicts:?}")),
+            false => Err(format!("downgrade validation should return one of {verdicts:?}")),
         }
     }
 }

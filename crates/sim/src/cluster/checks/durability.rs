@@ -1,27 +1,25 @@
-//! What a client is told is durable at a majority, and so is what a member finds in its log and counts on. (That what was durable
-//! is there after a crash, `shadow` sees to.)
+//! Checks that acknowledged writes are durable on a majority, and that the WAL a member recovers at startup is durable. The `shadow_wal` module checks that durable entries survive a crash.
 
 use crate::cluster::world::World;
 use disk::SimDisk;
 
-/// A member that has come up takes its whole log for durable: nothing of it may be in the kernel's cache alone. Seeds seldom
-/// cut the power before such a page is written again, or released.
+/// Checks that no WAL data exists only in the page cache, because a restarted member treats its whole WAL as durable. This needs a direct check: a random power loss rarely occurs before such a page is rewritten or released.
 ///
 /// # Errors
-/// A failed sync has left something there.
+/// Fails if a failed sync left WAL data that never reached the disk.
 pub fn check_log(disk: &SimDisk) -> Result<(), String> {
     let mut segments = disk.list().into_iter().filter(|path| path.extension().is_some_and(|ext| ext == "wal"));
     segments.try_for_each(|path| match disk.stranded(&path) {
-        Some(at) => Err(format!("byte {at} of {} is in the kernel's cache alone", path.display())),
+        Some(at) => Err(format!("byte {at} of {} is only in the page cache", path.display())),
         None => Ok(()),
     })
 }
 
 impl World {
-    /// What a client is told is durable at a majority.
+    /// Checks that the acknowledged entry at `index` is durable on a majority of voters.
     pub(in crate::cluster) fn check_quorum(&mut self, index: u64) -> Result<(), String> {
         let term = self.history.at(index).map_or(0, |c| c.entry.term);
-        // What a member held that is gone, nobody knows.
+        // The WAL of a removed member is no longer available, so assume that it had the entry.
         let holds = |id: &&u64| match self.nodes.get(*id) {
             Some(node) => node.shadow.holds(index, term),
             None => self.retired.contains(*id),
@@ -30,7 +28,7 @@ impl World {
         self.report.quorums += 1;
         match electorates.iter().any(|voters| voters.iter().filter(holds).count() > voters.len() / 2) {
             true => Ok(()),
-            false => Err(format!("entry {index} is durable at no majority of any of {electorates:x?}")),
+            false => Err(format!("entry {index} is not durable on a majority of any voter set in {electorates:x?}")),
         }
     }
 }

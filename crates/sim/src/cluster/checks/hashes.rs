@@ -1,26 +1,26 @@
-//! HashKV is the model's, and so equal at equal revisions.
+//! Checks that HashKV matches the model, which implies that all members agree at the same revision.
 
 use crate::cluster::history::History;
 use store::{Applied, KvHash};
 
-/// Answers HashKV, where it is defined by the state alone: no compaction has anything left to delete.
+/// Checks and returns the member's current HashKV. No compaction may be in progress, because the hash can depend on its progress.
 ///
 /// # Errors
-/// It is not the model's.
+/// Fails if the hash differs from the model's.
 pub fn check(applied: &Applied, history: &History) -> Result<KvHash, String> {
-    let model = history.model(applied.index()).ok_or("a member is ahead of all others")?;
+    let model = history.model(applied.index()).ok_or("applied index is beyond the recorded history")?;
     let hash = applied.hash_kv(0, &|_| ()).map_err(|e| e.to_string())?;
     if hash.compact_revision < model.compacted && hash.revision == model.compacted {
-        // The stored hash of the compaction of exactly this revision is told (semantics 10.4).
+        // At exactly the compaction revision, HashKV returns the hash stored by that compaction.
         return Ok(hash);
     }
     compare(model.hash_kv(model.revision), model.revision, hash).map(|()| hash)
 }
 
-/// The same at an older revision, behind the last compaction, at which it is `expected`.
+/// Checks HashKV at a past `revision` that is later than the last compaction.
 ///
 /// # Errors
-/// It is not the model's.
+/// Fails if the hash is not `expected`.
 pub fn check_old(applied: &Applied, revision: i64, expected: u32) -> Result<(), String> {
     let hash = applied.hash_kv(revision, &|_| ()).map_err(|e| e.to_string())?;
     compare(expected, revision, hash)
@@ -29,6 +29,6 @@ pub fn check_old(applied: &Applied, revision: i64, expected: u32) -> Result<(), 
 fn compare(expected: u32, revision: i64, hash: KvHash) -> Result<(), String> {
     match hash.hash == expected && hash.revision == revision {
         true => Ok(()),
-        false => Err(format!("HashKV is {hash:?}, the model says {expected:08x} at {revision}")),
+        false => Err(format!("HashKV is {hash:?}, expected {expected:08x} at revision {revision}")),
     }
 }

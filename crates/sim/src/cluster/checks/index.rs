@@ -1,20 +1,19 @@
-//! A member's consistent index goes neither back, not even over a crash, nor past its log; and what it stands for are the entries
-//! that everybody applies there.
+//! Checks that a member's consistent index never decreases, even across a crash, and never passes the durable end of its WAL. Also checks that all members apply the same entries.
 
 use crate::cluster::world::World;
 
-/// It was `before`, or the database held it.
+/// Checks that the consistent index has not decreased from `before`, an earlier published or persisted value.
 pub fn check_order(before: u64, now: u64) -> Result<(), String> {
-    if now < before { Err(format!("the consistent index goes back from {before} to {now}")) } else { Ok(()) }
+    if now < before { Err(format!("consistent index decreased from {before} to {now}")) } else { Ok(()) }
 }
 
 impl World {
-    /// What the member applied, from `first` on, is what everybody applies.
+    /// Adds the entries that member `id` applied from index `first` to the history, checking that they match what other members applied.
     pub(in crate::cluster) fn learn(&mut self, id: u64, first: u64) -> Result<(), String> {
         let now_us = self.queue.now_us();
         let (node, last) = (&self.nodes[&id], self.visible(id)?.index());
         if last > node.shadow.synced() {
-            return Err(format!("{id:x} applied {last}, durable is its log up to {}", node.shadow.synced()));
+            return Err(format!("{id:x} applied entry {last}, but its WAL is durable only up to {}", node.shadow.synced()));
         }
         for index in first..=last {
             match node.shadow.entry(index) {
@@ -25,9 +24,9 @@ impl World {
                             .map_err(|e| format!("{e}, by {:?}", self.history.at(index).map(|c| &c.entry)))?;
                     }
                 }
-                // A snapshot stands for it.
+                // The entry is covered by a raft snapshot.
                 None if index <= node.shadow.base() && index <= self.history.last_index() => {}
-                None => return Err(format!("{id:x} applied {index}, which its log does not hold")),
+                None => return Err(format!("{id:x} applied entry {index}, which is not in its WAL")),
             }
         }
         Ok(())

@@ -1,5 +1,4 @@
-//! A lease does not expire before its time, nor lives on without being renewed; that it has expired a leader says to its own
-//! log alone.
+//! Checks that leases neither expire early nor outlive their TTL, and that a revocation caused by expiry is never forwarded to another member.
 
 use crate::cluster::world::WAITED_US;
 use crate::model::Model;
@@ -12,25 +11,25 @@ use std::collections::{BTreeMap, BTreeSet};
 struct Clock {
     grant: u64,
     ttl_ms: u64,
-    /// When it was asked for, or the last acknowledged renewal: it is not revoked before a full TTL has passed since.
+    /// Time at which the grant, or the last acknowledged renewal, was requested. The lease must last a full TTL from then.
     asked_us: u64,
-    /// The last moment at which it may have been renewed.
+    /// Latest time at which the lease may have been renewed.
     renewed_us: u64,
 }
 
-/// One clock a lease.
+/// Tracks when each lease in the cluster may and must expire.
 #[derive(Clone, Debug, Default)]
 pub struct Clocks {
     clocks: BTreeMap<i64, Clock>,
-    /// When each id was first asked for: a lease that came of it ends no earlier than a TTL after that.
+    /// Time of the first grant request for each lease ID. The lease must last at least a TTL from then.
     asked_us: BTreeMap<i64, u64>,
-    /// Of each id, clients' revocations that have no definite answer: they may still be on their way.
+    /// Number of client revocations without a definite outcome, by lease ID. They may still take effect.
     revoking: BTreeMap<i64, u64>,
-    /// Request ids of revocations that were sent to another member, who may pass them on.
+    /// Request IDs of revocations already forwarded to another member, which may forward them again.
     forwarded: BTreeSet<u64>,
-    /// How much faster than the world's clock a member's may be, parts in a million.
+    /// Maximum rate by which a member's clock runs fast, in parts per million.
     drift_ppm: u64,
-    /// When members' clocks were later all at once, and by how much, ms: any of them may have been the lessor's.
+    /// Forward clock jumps as (time in microseconds, size in milliseconds). Any of them may have affected the leader's lessor.
     jumps: Vec<(u64, u64)>,
     pub expired: u64,
 }
@@ -40,30 +39,29 @@ impl Clocks {
         Clocks { drift_ppm, ..Clocks::default() }
     }
 
-    /// A client asks for a lease of this id.
+    /// Records that a client requested a lease with this ID.
     pub fn grant_asked(&mut self, id: i64, now_us: u64) {
         self.asked_us.entry(id).or_insert(now_us);
     }
 
-    /// A client asks for a revocation: from now on it is no surprise.
+    /// Records that a client requested a revocation, so the lease may now end before its TTL.
     pub fn revocation_asked(&mut self, id: i64) {
         *self.revoking.entry(id).or_default() += 1;
     }
 
-    /// It was done or refused, and excuses nothing that comes later.
+    /// Records that a revocation succeeded or was rejected, so it cannot explain a later disappearance of the lease.
     pub fn revocation_answered(&mut self, id: i64) {
-        *self.revoking.get_mut(&id).expect("it was asked for") -= 1;
+        *self.revoking.get_mut(&id).expect("the revocation was requested") -= 1;
     }
 
     fn is_revoking(&self, id: i64) -> bool {
         self.revoking.get(&id).is_some_and(|open| *open > 0)
     }
 
-    /// A member sends the message; `is_asked` tells whether a client of its own waits for a lease to be revoked. Answers how many
-    /// revocations it is the first to send.
+    /// Checks the lease revocations in an outgoing message, and returns how many are forwarded for the first time. `is_requested` returns whether one of the sender's clients is waiting for the given lease to be revoked.
     ///
     /// # Errors
-    /// No client wants one of them: it rests on the clock of who does not lead, and knows nothing of renewals since.
+    /// Fails if no client requested a revocation. It would then be based on the clock of a former leader, which is unaware of later renewals.
     pub fn sent(&mut self, message: &Message, is_asked: impl Fn(i64) -> bool) -> Result<u64, String> {
         if message.kind != MessageType::MsgProp {
             return Ok(0);
@@ -76,22 +74,22 @@ impl Clocks {
                 continue;
             }
             if !is_asked(id) {
-                return Err(format!("{:x} has {:x} revoke lease {id}, and no client asked", message.from, message.to));
+                return Err(format!("{:x} sent {:x} an unrequested revocation of lease {id}", message.from, message.to));
             }
             revocations += 1;
         }
         Ok(revocations)
     }
 
-    /// Leases that came with the log; those that went.
+    /// Starts tracking newly granted leases in `model` and drops revoked ones.
     ///
     /// # Errors
-    /// One went too early.
+    /// Fails if a lease expired too early.
     pub fn follow(&mut self, model: &Model, now_us: u64) -> Result<(), String> {
         for id in model.lease_ids() {
             let Some((ttl, grant)) = model.lease(id) else { continue };
             let ttl_ms = ttl as u64 * 1000;
-            // The lessor's clock begins in a turn, of which others hear when it is over.
+            // The lessor starts the TTL during a step, but the simulator sees the grant only when that step ends.
             let asked_us = self.asked_us.get(&id).copied().unwrap_or(now_us.saturating_sub(WAITED_US));
             let new = Clock { grant, ttl_ms, asked_us, renewed_us: now_us };
             let clock = self.clocks.entry(id).or_insert(new);
@@ -101,7 +99,7 @@ impl Clocks {
         }
         let gone: Vec<i64> = self.clocks.keys().filter(|id| model.lease(**id).is_none()).copied().collect();
         for id in gone {
-            let clock = self.clocks.remove(&id).expect("its key was there");
+            let clock = self.clocks.remove(&id).expect("the ID was taken from this map");
             if self.is_revoking(id) {
                 continue;
             }
@@ -109,27 +107,27 @@ impl Clocks {
             let earliest_us = self.earliest_us(&clock);
             if now_us < earliest_us {
                 let early_ms = (earliest_us - now_us) / 1000;
-                return Err(format!("lease {id} is revoked {early_ms} ms before its time: {clock:?}"));
+                return Err(format!("lease {id} was revoked {early_ms} ms too early: {clock:?}"));
             }
         }
         Ok(())
     }
 
-    /// A member's clock jumps.
+    /// Records that a member's clock jumped forward by `by_ms`.
     pub fn jumped(&mut self, now_us: u64, by_ms: u64) {
         self.jumps.push((now_us, by_ms));
     }
 
-    /// By the world's clock.
+    /// Returns the earliest simulation time at which the lease may expire.
     fn earliest_us(&self, clock: &Clock) -> u64 {
         let since = self.jumps.iter().rev().take_while(|(at_us, _)| *at_us >= clock.asked_us);
         let jumped_ms: u64 = since.map(|(_, by_ms)| by_ms).sum();
-        // A fast clock shows more than it should; 1 ms for rounding.
+        // Allow for clock drift, clock jumps, and 1 ms of rounding.
         let early_us = clock.ttl_ms * self.drift_ppm / 1000 + 1000 + jumped_ms * 1000;
         clock.asked_us + (clock.ttl_ms * 1000).saturating_sub(early_us)
     }
 
-    /// The renewal asked for at `asked_us`, of this grant, is acknowledged.
+    /// Records that the renewal requested at `requested_us` was acknowledged. Ignored if the lease ID now belongs to a different grant.
     pub fn renewed(&mut self, id: i64, grant: u64, asked_us: u64, now_us: u64) {
         if let Some(clock) = self.clocks.get_mut(&id).filter(|clock| clock.grant == grant) {
             clock.asked_us = clock.asked_us.max(asked_us);
@@ -141,7 +139,7 @@ impl Clocks {
         self.is_revoking(id) || self.clocks.get(&id).is_none_or(|clock| self.earliest_us(clock) <= now_us)
     }
 
-    /// A lease that should be gone, when all members have served without a fault since `quiet_us`.
+    /// Returns a lease that should have expired by now, given that the cluster has been free of faults since `quiet_us`.
     pub fn overdue(&self, quiet_us: u64, now_us: u64) -> Option<i64> {
         const GRACE_US: u64 = 5_000_000;
         let end = |clock: &Clock| {

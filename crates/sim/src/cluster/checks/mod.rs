@@ -1,4 +1,4 @@
-//! What must be true at every moment, one property a file.
+//! Safety invariants of the cluster simulation, one property per module.
 
 pub mod answers;
 pub mod conf_state;

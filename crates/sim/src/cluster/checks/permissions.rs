@@ -1,7 +1,6 @@
-//! Nobody is shown a key that he may not read, and nothing is done for him that only root may have done. (That what is
-//! forbidden changes nothing, the model sees to: each state is held against it.)
+//! Checks that users never receive keys they may not read, and that only root can perform admin operations. Comparing each state with the model separately ensures that denied requests change nothing.
 //!
-//! Keys are looked for in what was answered, whatever was asked: a check that was forgotten does not excuse another.
+//! Every response is scanned for keys regardless of the request, so a leak is found even if the model also lacks the permission check.
 
 use crate::cluster::history::History;
 use crate::model::{Auth, Wish};
@@ -14,17 +13,17 @@ use std::ops::RangeInclusive;
 
 use api::pb::etcdserverpb as pb;
 
-/// Answers from any of these states; the member was in one of them.
+/// The range of log indexes at which a member may have handled a request.
 pub struct Window<'a> {
     pub history: &'a History,
     pub states: RangeInclusive<u64>,
 }
 
 impl Window<'_> {
-    /// Whether the request may be refused so before it is proposed, or read.
+    /// Returns whether `seen` is an auth error that the admission check, which runs before a proposal or read, yields in some state of the window.
     ///
     /// # Errors
-    /// It was neither refused nor is there a state in which it may be asked.
+    /// Fails if the request was admitted although no state in the window allows it.
     pub fn at_door(&self, who: &Who, request: &Request, seen: Option<&api::Error>) -> Result<bool, String> {
         let mut refusals = BTreeSet::new();
         let mut open = false;
@@ -37,14 +36,14 @@ impl Window<'_> {
         }
         match open {
             true => Ok(false),
-            false => Err(format!("{who:?} was let in, who must be told one of {refusals:?}")),
+            false => Err(format!("{who:?} was admitted, expected one of the errors {refusals:?}")),
         }
     }
 
-    /// Keys that are told of when it is not known in which of the states.
+    /// Checks that the caller may read every key in `response`.
     ///
     /// # Errors
-    /// One of them is not for the caller in any of the states.
+    /// Fails if a key is not readable in any state of the window.
     pub fn shown(&self, who: &Who, response: &Response) -> Result<(), String> {
         let name = ops::name(who);
         let models: Vec<_> = self.states.clone().filter_map(|index| self.history.model(index)).collect();
@@ -56,17 +55,17 @@ impl Window<'_> {
 }
 
 fn leak(name: &str, key: &Bytes) -> String {
-    format!("{name:?} is shown {key:?}, which that user may not read")
+    format!("user {name:?} received key {key:?} without read permission")
 }
 
 fn readable(auth: &Auth, name: &str, key: &Bytes) -> bool {
     !auth.enabled || auth.may(name, key, &Bytes::new(), Wish::Read)
 }
 
-/// The user of that name is told of a key in this state.
+/// Checks that user `name` may read `key`.
 ///
 /// # Errors
-/// It is not for that user.
+/// Fails if auth is enabled and the user lacks read permission.
 pub fn shown_key(auth: &Auth, name: &str, key: &Bytes) -> Result<(), String> {
     match readable(auth, name, key) {
         true => Ok(()),
@@ -74,15 +73,15 @@ pub fn shown_key(auth: &Auth, name: &str, key: &Bytes) -> Result<(), String> {
     }
 }
 
-/// What was answered in this state.
+/// Checks that user `name` may read every key in `response`.
 ///
 /// # Errors
-/// A key in it is not for that user.
+/// Fails if auth is enabled and the user lacks read permission for a key.
 pub fn shown(auth: &Auth, name: &str, response: &Response) -> Result<(), String> {
     keys(response).iter().try_for_each(|key| shown_key(auth, name, key))
 }
 
-/// Every key that the answer tells of.
+/// Returns all keys that `response` reveals.
 fn keys(response: &Response) -> Vec<Bytes> {
     match response {
         Response::Range(r) => r.kvs.iter().map(|kv| kv.key.clone()).collect(),

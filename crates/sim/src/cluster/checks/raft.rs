@@ -1,34 +1,33 @@
-//! Raft's safety, as far as messages show it: one leader a term, one vote a term, and nothing acknowledged that is not
-//! durable; and as far as members know it: a leader has all that earlier ones committed, and counts replicas of its own term's
-//! entries only; what is applied is committed. (That all members apply the same entries, `history` sees to.)
+//! Checks raft's safety properties.
+//!
+//! Messages must show at most one leader per term, one vote per member and term, and acknowledgments only for durable entries. Member state must show that a leader has all committed entries, that it commits by counting replicas only for its own term, and that only committed entries are applied. The `history` module checks that all members apply the same entries.
 
 use crate::cluster::shadow::Shadow;
 use api::raft::{Message, MessageType};
 use raft::{RawNode, Role};
 use std::collections::BTreeMap;
 
-/// Who led and who voted for whom, in each term. It outlives crashes: that is the point.
+/// Records the leader and votes of each term. It survives member crashes, so it detects votes forgotten in a restart.
 #[derive(Debug, Default)]
 pub struct Terms {
     leaders: BTreeMap<u64, u64>,
     votes: BTreeMap<(u64, u64), u64>,
-    /// Of each member that leads: its term, and what it had committed when it was last looked at.
+    /// Term and commit index of each current leader at its last check, by member ID.
     committed: BTreeMap<u64, (u64, u64)>,
-    /// Of each term: index and term of the last entry that its leader knew to be committed.
+    /// For each term, the index and term of the last entry that its leader knew to be committed.
     decided: BTreeMap<u64, (u64, u64)>,
-    /// Acknowledgements that were held against a disk, and new leaders against earlier ones.
+    /// Number of append acknowledgments checked for durability.
     pub acknowledgements: u64,
     pub successions: u64,
 }
 
 impl Terms {
-    /// A member whose term is `term` sends the message; `log` is its log.
+    /// Checks an outgoing message against the sender's current `term` and its `wal`.
     ///
-    /// What was promised to the leader of an older term may leave late, when a newer one's entries have replaced it already:
-    /// that this newer leader was elected without it means that no majority will ever promise it.
+    /// An acknowledgment for an older term may be sent after a newer leader's entries have replaced the acknowledged ones. That is safe: the newer leader was elected without those entries, so they can never reach a majority.
     ///
     /// # Errors
-    /// It must not.
+    /// Fails if the message violates a safety property.
     pub fn sent(&mut self, message: &Message, term: u64, log: &Shadow) -> Result<(), String> {
         self.acknowledgements += u64::from(message.kind == MessageType::MsgAppResp && !message.reject);
         match message.kind {
@@ -36,16 +35,16 @@ impl Terms {
             MessageType::MsgVoteResp if !message.reject => {
                 let durable = log.synced_ballot();
                 if durable.0 <= message.term && durable != (message.term, message.to) {
-                    return Err(format!("{:x} votes, durable is {durable:x?}: {message:?}", message.from));
+                    return Err(format!("{:x} sent a vote, but its durable vote is {durable:x?}: {message:?}", message.from));
                 }
                 self.vote(message.term, message.from, message.to)
             }
             MessageType::MsgAppResp if !message.reject && log.synced_ballot().0 < message.term => {
-                Err(format!("{:x} promises, durable is term {}: {message:?}", message.from, log.synced_ballot().0))
+                Err(format!("{:x} acknowledged an append, but its durable term is only {}: {message:?}", message.from, log.synced_ballot().0))
             }
             MessageType::MsgAppResp if !message.reject && message.term == term && message.index > log.synced() => {
                 Err(format!(
-                    "{:x} acknowledges {}, durable is its log up to {}: {message:?}",
+                    "{:x} acknowledged entry {}, but its WAL is durable only up to {}: {message:?}",
                     message.from,
                     message.index,
                     log.synced()
@@ -55,16 +54,15 @@ impl Terms {
         }
     }
 
-    /// A member stands so after a turn, and has applied so much.
+    /// Checks a member's raft state and `applied` index after a step.
     ///
     /// # Errors
-    /// It must not: what it applied is not committed, it leads without what is, or it committed by counting an entry of another's
-    /// term (Raft paper, 5.4.2), which a later leader may replace.
+    /// Fails if the member applied an uncommitted entry, leads without a committed entry, or committed an entry of an earlier term by counting replicas. A later leader could overwrite such an entry (Raft paper, section 5.4.2).
     pub fn stands(&mut self, id: u64, raft: &RawNode, applied: u64) -> Result<(), String> {
         let status = raft.basic_status();
         let (term, commit) = (status.hard_state.term, status.hard_state.commit);
         if commit < applied {
-            return Err(format!("{id:x} applied {applied}, committed is its log up to {commit}"));
+            return Err(format!("{id:x} applied entry {applied}, but its commit index is {commit}"));
         }
         if status.role != Role::Leader {
             self.committed.remove(&id);
@@ -78,34 +76,34 @@ impl Terms {
         let counted = before.filter(|(_, before)| *before < commit).and_then(|_| raft.term(commit));
         match counted.is_none_or(|of| of == term) {
             true => Ok(()),
-            false => Err(format!("{id:x} leads term {term} and commits {commit}, of term {counted:?}")),
+            false => Err(format!("leader {id:x} of term {term} committed entry {commit} of older term {counted:?}")),
         }
     }
 
-    /// How many there were.
+    /// Returns the number of terms that had a leader.
     pub fn leaders(&self) -> u64 {
         self.leaders.len() as u64
     }
 
-    /// How many were cast.
+    /// Returns the number of votes cast.
     pub fn votes(&self) -> u64 {
         self.votes.len() as u64
     }
 
-    /// Leader Completeness (Raft paper, figure 3). What is in the log no longer is in the state, which is checked by itself.
+    /// Checks the Leader Completeness property (Raft paper, figure 3). Compacted entries are covered by the state check instead.
     fn succeeds(&mut self, id: u64, term: u64, raft: &RawNode) -> Result<(), String> {
         let Some((index, of)) = self.decided.range(..term).map(|(_, entry)| *entry).max() else { return Ok(()) };
         self.successions += 1;
         match index <= raft.last_index() && raft.term(index).is_none_or(|own| own == of) {
             true => Ok(()),
-            false => Err(format!("{id:x} leads term {term} without entry {index} of term {of}, which is committed")),
+            false => Err(format!("leader {id:x} of term {term} lacks committed entry {index} of term {of}")),
         }
     }
 
     fn leads(&mut self, message: &Message) -> Result<(), String> {
         let leader = *self.leaders.entry(message.term).or_insert(message.from);
         match leader == message.from {
-            // It voted for itself.
+            // A leader must have voted for itself.
             true => self.vote(message.term, message.from, message.from),
             false => Err(format!("term {} has two leaders, {leader:x} and {:x}", message.term, message.from)),
         }

@@ -1,10 +1,11 @@
-//! A linearizable read runs only when a majority has confirmed the leader since it was asked (Ongaro's dissertation, 6.4). One
-//! that was confirmed by older answers is seldom stale: its answer would show the mistake once in thousands of lives.
+//! Checks that a linearizable read runs only after a majority has confirmed the leader since the read was requested (Ongaro's dissertation, section 6.4).
+//!
+//! This needs a direct check, because a read confirmed by older heartbeats returns stale data only once in thousands of runs.
 
 use api::raft::{Message, MessageType};
 use std::collections::BTreeMap;
 
-/// When each member last answered a heartbeat, µs.
+/// Time of each member's last heartbeat response, in microseconds.
 #[derive(Debug, Default)]
 pub struct Confirmations(BTreeMap<u64, u64>);
 
@@ -15,15 +16,15 @@ impl Confirmations {
         }
     }
 
-    /// A read that was asked for then may run, in a cluster of so many voters.
+    /// Checks that a read requested at `sent_us` may run in a cluster of `voters` voters.
     ///
     /// # Errors
-    /// Too few have answered since.
+    /// Fails if no majority has responded to a heartbeat since then.
     pub fn check(&self, asked_us: u64, voters: u64) -> Result<(), String> {
         let with_leader = 1 + self.0.values().filter(|at_us| **at_us >= asked_us).count() as u64;
         match with_leader > voters / 2 {
             true => Ok(()),
-            false => Err(format!("a read runs that {with_leader} of {voters} voters have confirmed")),
+            false => Err(format!("a linearizable read was confirmed by only {with_leader} of {voters} voters")),
         }
     }
 }

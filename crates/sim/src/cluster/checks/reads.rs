@@ -1,5 +1,4 @@
-//! A read is answered as the model says of the state that it was taken from, whichever way the answer takes; and a linearizable
-//! one from no state older than anything that had been told before it was asked.
+//! Checks that every read path returns the model's result for the state that was read, and that a linearizable read reflects everything acknowledged before it was requested.
 
 use super::permissions;
 use crate::cluster::clients::{Asked, What};
@@ -11,7 +10,7 @@ use api::pb::etcdserverpb as pb;
 use server::{Request, Response, Who};
 
 impl World {
-    /// What was `seen` of the state at `index`, which `model` stands for, and what other ways would have answered.
+    /// Checks the result `seen` of a read against `model`, the state at `index`, and against the responses from the other read paths.
     pub(in crate::cluster) fn check_read(
         &mut self,
         asked: &Asked,
@@ -33,22 +32,22 @@ impl World {
             _ => expected(model, &asked.who, request, seen)?,
         };
         if *seen != expected {
-            return Err(format!("saw {seen:?}, the model says {expected:?}"));
+            return Err(format!("got {seen:?}, expected {expected:?}"));
         }
         if let Some(other) = other_ways.iter().find(|other| seen.as_ref() != Ok(*other)) {
-            return Err(format!("saw {seen:?}, another way led to {other:?}"));
+            return Err(format!("got {seen:?}, but another read path returned {other:?}"));
         }
         if matches!(asked.what, What::Read { linearizable: true }) {
             self.report.linearizable_reads += 1;
             if index < asked.told {
-                return Err(format!("is stale: {} had been told", asked.told));
+                return Err(format!("stale read: a client had already observed index {}", asked.told));
             }
             self.told = self.told.max(index);
         }
         Ok(())
     }
 
-    /// As in Go, a member remembers the hashes of its compactions, each of the state before it, and answers with them later.
+    /// Returns the expected HashKV result for a revision at which a compaction ran. As in Go etcd, a member stores the hash of the state before each compaction and returns it later.
     fn hash_of_a_compaction(
         &self,
         index: u64,
@@ -70,7 +69,7 @@ impl World {
     }
 }
 
-/// What the model says; where it knows only a part of the answer, what was `seen` if that part is right.
+/// Returns the model's result for a read. Fields that the model cannot predict are copied from `seen`.
 fn expected(model: &Model, who: &Who, request: &Request, seen: &Outcome) -> Result<Outcome, String> {
     if let Err(e) = model.check_read(who, request) {
         return Ok(Err(e));
@@ -91,12 +90,12 @@ fn expected(model: &Model, who: &Who, request: &Request, seen: &Outcome) -> Resu
             let hash = if model.has_hash_at(at) { model.hash_kv(at) } else { h.hash };
             Ok(Ok(Response::HashKv(pb::HashKvResponse { hash, hash_revision: at, ..*h })))
         }
-        // Of all records, with what each member has for itself.
+        // `Hash` covers the whole backend, including member-specific data, so the model cannot predict it.
         (Request::Hash(_), Ok(Response::Hash(_))) => Ok(seen.clone()),
         (Request::HashKv(r), Err(_)) if r.revision > 0 && r.revision < model.compacted => {
             Ok(Err(api::Error::Compacted))
         }
         (Request::HashKv(r), Err(_)) if r.revision > model.revision => Ok(Err(api::Error::FutureRev)),
-        (other, _) => Err(format!("{other:?} was answered with {seen:?}")),
+        (other, _) => Err(format!("unexpected response to {other:?}: {seen:?}")),
     }
 }

@@ -1,22 +1,22 @@
-//! A member's state is the model's at the same index; what the model does not know is the same at all members.
+//! Checks that a member's state equals the model at the same index, and that all members agree on state that is not modeled.
 
 use super::conf_state;
 use crate::cluster::history::History;
 use crate::verdict;
 use store::Applied;
 
-/// The state that a member published.
+/// Checks a state published by a member.
 ///
 /// # Errors
-/// What differs.
+/// Describes the first difference from the model or from other members.
 pub fn check(applied: &Applied, history: &mut History) -> Result<(), String> {
     let index = applied.index();
-    let model = history.model(index).ok_or(format!("a member is at {index}, nobody applied that"))?.clone();
-    verdict::compare(&model, applied).map_err(|e| format!("behind entry {index}: {e}"))?;
+    let model = history.model(index).ok_or(format!("applied index {index} is beyond the recorded history"))?.clone();
+    verdict::compare(&model, applied).map_err(|e| format!("after entry {index}: {e}"))?;
     let members = applied.members();
-    conf_state::check(applied.conf_state(), &members).map_err(|e| format!("behind entry {index}: {e}"))?;
+    conf_state::check(applied.conf_state(), &members).map_err(|e| format!("after entry {index}: {e}"))?;
     if !model.members.are(&members) {
-        return Err(format!("behind entry {index}: members are {members:?}, the model has {:?}", model.members));
+        return Err(format!("after entry {index}: members are {members:?}, the model has {:?}", model.members));
     }
     let version = applied.cluster_version();
     let target = Some(applied.downgrade()).filter(|downgrade| downgrade.enabled);
@@ -24,7 +24,7 @@ pub fn check(applied: &Applied, history: &mut History) -> Result<(), String> {
     if seen != (model.cluster_version.as_deref(), model.downgrade.as_deref()) {
         let expected = (&model.cluster_version, &model.downgrade);
         return Err(format!(
-            "behind entry {index}: cluster version and downgrade are {seen:?}, the model has {expected:?}"
+            "after entry {index}: cluster version and downgrade are {seen:?}, the model has {expected:?}"
         ));
     }
     history.agree(index, format!("{members:?}, cluster version {version:?}, downgrade {:?}", applied.downgrade()))

@@ -1,4 +1,4 @@
-//! Every write that is answered is an entry that was proposed after it was asked, and its answer the model's at that entry.
+//! Checks that every acknowledged write matches a log entry proposed after the request, and that its response equals the model's result for that entry.
 
 use super::permissions;
 use crate::cluster::clients::Asked;
@@ -9,14 +9,14 @@ use crate::ops::{self, Op};
 use crate::verdict::Outcome;
 use server::{Request, Who};
 
-/// It was not proposed, and never will be.
+/// Returns whether `e` guarantees that the request was not and will not be proposed.
 pub fn is_refusal(e: &api::Error) -> bool {
     matches!(e, api::Error::RequestTooManyRequests)
         || *e == api::Error::NOT_PROPOSED
         || e.to_string() == "raft proposal dropped"
 }
 
-/// Answers that tell nothing of what became of the request.
+/// Returns whether `e` leaves it unknown if the request took effect.
 pub fn is_ambiguous(e: &api::Error) -> bool {
     use api::Error as E;
     matches!(
@@ -43,7 +43,7 @@ impl World {
             self.report.refused += 1;
             return self.history.refuse(op);
         }
-        // A log that is full itself takes nothing.
+        // When the WAL is out of space, even requests that the quota does not count are rejected.
         let over_quota =
             (self.plan.quota > 0 && op.costs() || self.may_lack_room()) && *result == Err(api::Error::NoSpace);
         self.report.refused_as_full += u64::from(over_quota && self.plan.quota == 0);
@@ -62,9 +62,9 @@ impl World {
         self.check_quorum(index)
     }
 
-    /// What an entry that was asked for may claim to be.
+    /// Returns the user and auth revision pairs that the log entry for this request may carry.
     fn claims(&self, asked: &Asked, last: u64) -> Vec<Claim> {
-        // Whoever logs in is nobody yet.
+        // A client that is logging in is not authenticated yet.
         let who = if matches!(asked.request, Request::AssignToken(_)) { &Who::Stranger } else { &asked.who };
         let models = (asked.from..=last).filter_map(|index| self.history.model(index));
         let mut claims: Vec<Claim> = models.filter_map(|model| model.auth.claim(who).ok()).collect();
@@ -75,12 +75,12 @@ impl World {
     fn explain(&self, asked: &Asked, op: &Op, last: u64) -> String {
         let same = (asked.agreed + 1..=last).filter_map(|index| self.history.at(index));
         let same: Vec<_> = same.filter(|c| c.op.as_ref() == Some(op)).collect();
-        format!("no entry of {}..={last} is this; alike are {same:?}", asked.agreed + 1)
+        format!("no entry in {}..={last} matches the response; entries with the same request: {same:?}", asked.agreed + 1)
     }
 
-    /// The entry was applied, and its answer is for whoever asked.
+    /// Checks that the response to the write at `index` reveals only keys that the caller may read.
     fn check_told(&mut self, asked: &Asked, index: u64, result: &Outcome) -> Result<(), String> {
-        let before = self.history.model(index - 1).ok_or("there is always a state before")?;
+        let before = self.history.model(index - 1).ok_or("no model state precedes the entry")?;
         let name = ops::name(&asked.who);
         self.report.answered_users += u64::from(result.is_ok() && before.auth.enabled && name != "root");
         match result {
